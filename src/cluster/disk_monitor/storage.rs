@@ -22,7 +22,11 @@ use crate::util::sync::{Mutex, Notify, disk_waits};
 /// group, so the older group becomes empty unless an operation hangs. Whenever a sample finds the older group empty,
 /// the groups swap roles.
 ///
-/// Each replica has its own counters, so that the monitor can tell its hang from one of the disk.
+/// Suppose that a write starts in group 0. The next sample finds group 1 empty, so new operations join group 1 from
+/// then on. If the sample after that still finds group 0 in use, the write has run for a whole interval, and is
+/// *blocked*.
+///
+/// Each replica has its own counters, so that the monitor can tell whether one replica hangs, or the whole disk.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     directory: PathBuf,
@@ -68,8 +72,8 @@ impl Activity {
     /// Finds the blocked operations, except those of ignored replicas. Consecutive results other than
     /// [`Blocked::Nothing`] refer to the same operations. Only one task may call this.
     pub(super) fn sample(&self, is_ignored: impl Fn(&TopicPartition) -> bool) -> Blocked {
-        let group = 1 - self.newer_group.load(Ordering::Relaxed);
-        if self.shared[group].load(Ordering::Relaxed) > 0 {
+        let older_group = 1 - self.newer_group.load(Ordering::Relaxed);
+        if self.shared[older_group].load(Ordering::Relaxed) > 0 {
             return Blocked::SharedFiles;
         }
         let mut replicas = self.replicas.lock();
@@ -77,14 +81,15 @@ impl Activity {
         replicas.retain(|_, running| Arc::strong_count(running) > 1);
         let mut blocked = Vec::new();
         for (name, running) in &*replicas {
-            if running[group].load(Ordering::Relaxed) > 0 && !is_ignored(name) {
-                blocked.push((name.clone(), BlockedOperations { running: Arc::clone(running), group }));
+            if running[older_group].load(Ordering::Relaxed) > 0 && !is_ignored(name) {
+                blocked.push((name.clone(), BlockedOperations { running: Arc::clone(running), group: older_group }));
             }
         }
         if !blocked.is_empty() {
             return Blocked::Replicas(blocked);
         }
-        self.newer_group.store(group, Ordering::Relaxed);
+        // Swap the roles of the groups.
+        self.newer_group.store(older_group, Ordering::Relaxed);
         Blocked::Nothing
     }
 

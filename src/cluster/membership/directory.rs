@@ -58,6 +58,8 @@ impl ClusterDirectory {
         let mut directory = Self::assign(log_dir, node_id, config, clock, seed)?;
         // Check again with the stored voters, which replace the configured ones once the node has joined.
         let has_joined_cluster = directory.state.log_id.is_some();
+        // A sole voter that has joined and then lost its metadata log must not format itself, which would create
+        // another cluster.
         let can_run_alone = if has_joined_cluster { log_dir.has_metadata_log } else { format_if_empty };
         if directory.state.known_voters(config) == [node_id] && !can_run_alone {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
@@ -119,6 +121,7 @@ impl ClusterDirectory {
         };
         let is_only_voter = match &voter {
             Some(voter) => voter.is_only_voter,
+            // The log was empty or corrupt, so only the stored or configured list of voters can tell.
             None => !has_other_voters,
         };
         if is_only_voter {
@@ -237,6 +240,8 @@ impl ClusterDirectory {
     /// and includes everything that the node applied then.
     pub(super) fn check_metadata(&self, directory: &Path, image: &MetadataImage) -> Result<()> {
         check_log_id(directory, self.state.log_id, image.log_id())?;
+        // For example, the node has applied version 90, and the controller was then restored from a copy at version 70.
+        // The check fails even after that controller has reached version 90 again, through other changes.
         if image.includes(self.state.applied) {
             Ok(())
         } else {

@@ -67,16 +67,16 @@ impl Elections {
     /// partition already had a leader or got one in a clean election.
     pub(crate) async fn elect(&self, partition_id: PartitionId, deadline: MonotonicTime) -> Result<bool> {
         let PartitionId { topic_id: id, index } = partition_id;
-        // The partition's leader epoch at the start of this call.
-        let mut initial_epoch = None;
+        // The partition's leader epoch in the first iteration.
+        let mut first_seen_epoch = None;
         loop {
             self.publisher.sync(deadline, deadline).await?;
             let image = self.publisher.image();
             let topic = image.topic_by_id(id).ok_or(Error::Other(OtherError::UnknownTopicId { id }))?;
             let partition = image.partition(id, index).ok_or(Error::Other(OtherError::UnknownTopicId { id }))?;
-            initial_epoch.get_or_insert(partition.state.leader_epoch);
+            let initial_epoch = *first_seen_epoch.get_or_insert(partition.state.leader_epoch);
             if partition.state.leader.is_some() {
-                let had_unclean_election = partition.unclean_leader_epoch > initial_epoch;
+                let had_unclean_election = partition.unclean_leader_epoch.is_some_and(|epoch| epoch > initial_epoch);
                 return Ok(had_unclean_election);
             }
             let partitions = [partition_id];
@@ -262,6 +262,7 @@ impl Elections {
             node: self.node_id,
             node_epoch,
             leader_epoch: state.leader_epoch,
+            // The controller ranks the logs by this epoch: the log has every record that was committed before it.
             caught_up_epoch: partition.replication().caught_up_epoch(&log, log.log_end),
             log_end_offset: log.log_end,
             high_watermark: log.high_watermark,
@@ -271,28 +272,28 @@ impl Elections {
 
     /// Returns the lost offsets that the local replica knows of, if the controller's record of the loss does not
     /// include them yet.
+    ///
+    /// Suppose that an unclean election in epoch 5 chose a replica whose log ended at offset 80. That leader knows only
+    /// that the loss begins at 80. A follower that has lost the offsets 80..100 to that leader also knows the end.
     fn unreported_loss(&self, topic: &TopicImage, index: u32) -> Option<ReportLossRequest> {
         let (epoch, recorded) = topic.unacknowledged_loss(index)?;
         let replica = {
             let local_topic = self.topics.get_by_id(topic.id).ok()?;
             Arc::clone(local_topic.replica(index).ok()?)
         };
-        let first_offset;
-        let end_offset;
-        // A follower knows both ends of the loss, because it has truncated those offsets to match the new leader.
-        if let Some(removed) = replica.cluster()?.as_follower().offsets_lost_to(epoch) {
-            first_offset = removed.start;
-            end_offset = Some(removed.end);
+        let lost_as_follower = replica.cluster()?.as_follower().offsets_lost_to(epoch);
+        let (first_offset, end_offset) = if let Some(removed) = lost_as_follower {
+            (removed.start, Some(removed.end))
         } else {
-            // On the leader, the loss begins at the start offset of the first leader epoch since the election.
+            // On the leader, the loss begins at the start offset of the first leader epoch since the election. Any
+            // other replica has nothing to report.
             replica.check_leader(None).ok()?;
             let log = replica.partition().log_state();
             let (_, epoch_start) = log.epochs().iter().find(|(other, _)| *other >= epoch)?;
-            first_offset = *epoch_start;
-            end_offset = None;
-        }
-        let is_reported = recorded.including(first_offset, end_offset) == recorded;
-        if is_reported {
+            (*epoch_start, None)
+        };
+        let widened = recorded.including(first_offset, end_offset);
+        if widened == recorded {
             return None;
         }
         Some(ReportLossRequest { topic_id: topic.id, partition: index, epoch, first_offset, end_offset })

@@ -118,10 +118,11 @@ impl Reporter<'_> {
         let subject = self.env.event_fields().topic(name).index(index);
         let before = &old.state;
         let after = &new.state;
-        let is_planned = || after.replicas.iter().all(|id| after.isr.contains(id) || image.has_shut_down(*id));
+        let lacks_only_closed_nodes =
+            || after.replicas.iter().all(|id| after.isr.contains(id) || image.has_shut_down(*id));
         if before.leader.is_some() && after.leader.is_none() {
             let eligible = ids(&after.eligible_leaders);
-            if is_planned() {
+            if lacks_only_closed_nodes() {
                 trace::info!(subject, "{name}-{index} is offline until one of the nodes {eligible:?} has restarted");
             } else {
                 trace::error!(subject, "{name}-{index} is offline; its eligible leaders are {eligible:?}");
@@ -133,12 +134,14 @@ impl Reporter<'_> {
         {
             trace::debug!(subject, "node {leader} leads {name}-{index} in epoch {}", after.leader_epoch);
         }
+        // Only the leader reports the remaining kinds of change, so that each is reported once in the cluster.
         if after.leader != Some(self.env.node_id()) || before == after {
             return;
         }
-        if new.reassignment.is_some() && old.reassignment != new.reassignment {
+        let has_reassignment_changed = old.reassignment != new.reassignment;
+        if has_reassignment_changed && new.reassignment.is_some() {
             trace::info!(subject, "reassigning {name}-{index} to {:?}", ids(new.target_replicas()));
-        } else if old.reassignment != new.reassignment || before.replicas != after.replicas {
+        } else if has_reassignment_changed || before.replicas != after.replicas {
             trace::info!(
                 subject,
                 "the reassignment of {name}-{index} ended with the replicas {:?}",
@@ -157,7 +160,7 @@ impl Reporter<'_> {
         if before.isr != after.isr {
             let change =
                 || format!("the ISR of {name}-{index} changed from {:?} to {:?}", ids(&before.isr), ids(&after.isr));
-            if topic.is_under_min_isr(new) && !is_planned() {
+            if topic.is_under_min_isr(new) && !lacks_only_closed_nodes() {
                 trace::warn!(subject, "{}, which is too small to commit records", change());
             } else {
                 trace::info!(subject, "{}", change());
@@ -184,6 +187,7 @@ impl Reporter<'_> {
         let mut leaders = 0;
         let mut replicas = 0;
         for topic in image.topics() {
+            // A restored topic counts as under-replicated until it has as many replicas as the original had.
             let awaits_replicas = image.awaited_replicas(topic).is_some();
             for (index, partition) in (0..).zip(&topic.partitions) {
                 under_replicated += usize::from(awaits_replicas || partition.is_under_replicated());

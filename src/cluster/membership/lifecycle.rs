@@ -93,8 +93,9 @@ impl Lifecycle {
             if self.is_shutting_down.load(Ordering::Acquire) {
                 return pending().await;
             }
-            // The controller no longer accepts this registration. The next one cannot claim a clean shutdown, because
-            // the node has kept running. A node epoch is also the metadata version of its registration.
+            // The controller no longer accepts this registration, so this run becomes the "previous run" of the next
+            // one. It did not end in a clean shutdown. The metadata version that it reports is the version at which it
+            // registered, which equals its node epoch.
             previous_run = PreviousRun { metadata_version: node_epoch.metadata_version(), ..PreviousRun::default() };
             self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
         }
@@ -113,6 +114,7 @@ impl Lifecycle {
         let config = self.connection.config();
         let executor = self.connection.executor();
         let request = self.registration_request(metadata_log_id, previous_run);
+        // The time spent waiting for the session of another process with this node id to expire.
         let mut waited = Duration::ZERO;
         loop {
             self.connection.locator().until_safe_to_register().await;
@@ -182,32 +184,33 @@ impl Lifecycle {
     async fn send_heartbeats(&self, node_epoch: NodeEpoch) {
         let config = self.connection.config();
         let executor = self.connection.executor();
-        let mut was_reachable = true;
+        let mut has_previous_failed = false;
         loop {
-            if !was_reachable {
+            if has_previous_failed {
                 self.wait_for_round_trip().await;
             }
             let sent_at = executor.now();
-            let version = self.publisher.ready_version();
+            let reported_version = self.publisher.ready_version();
             let next_heartbeat = sent_at.after(config.effective_heartbeat_interval());
-            let wanted_fence = self.wants_fence();
+            let reported_disk_failure = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
                 Err(Error::Other(OtherError::StaleNodeEpoch { .. })) => return,
-                Err(error) if was_reachable && !self.connection.locator().has_controller_shut_down() => {
+                // Warn once for a series of failures, and not at all if the controller was closed on purpose.
+                Err(error) if !has_previous_failed && !self.connection.locator().has_controller_shut_down() => {
                     trace::warn!(self.env, error = &error, "heartbeat failed");
                 }
-                Ok(_) if !was_reachable => trace::info!(self.env, "heartbeats succeed again"),
+                Ok(_) if has_previous_failed => trace::info!(self.env, "heartbeats succeed again"),
                 _ => {}
             }
-            was_reachable = result.is_ok();
+            has_previous_failed = result.is_err();
             // The controller must learn at once that the disk has failed or recovered.
-            let disk_changed = self.disk.changed().until_true(|| self.wants_fence() != wanted_fence);
+            let disk_changed = self.disk.changed().until_true(|| self.wants_fence() != reported_disk_failure);
             if result.is_ok_and(|response| response.is_fenced) {
                 // Send the next heartbeat as soon as the node has applied more metadata, so that the controller can
                 // unfence it sooner.
                 let metadata_applied =
-                    self.publisher.changed().until_true(|| self.publisher.ready_version() != version);
+                    self.publisher.changed().until_true(|| self.publisher.ready_version() != reported_version);
                 executor.timeout_at(next_heartbeat, race(metadata_applied, disk_changed)).await;
             } else {
                 // Send the next heartbeat early if the controller changes, so that the new controller learns at once

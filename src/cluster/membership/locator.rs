@@ -75,8 +75,11 @@ struct LocatorState {
 /// How far a node has come towards being part of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DirectoryStage {
+    /// The node has no metadata log.
     Unformatted,
+    /// The node has a metadata log, but does not know the id that its cluster's first leader gives that log.
     Formatted,
+    /// The node knows the id of its cluster's metadata log.
     Joined,
 }
 
@@ -103,6 +106,10 @@ enum Observation {
 
 impl LocatorState {
     /// `reported.is_active` must be set only if the active controller itself has sent `reported`.
+    ///
+    /// Suppose that this node knows of epoch 5 and the high watermark 100. A description from the active controller is
+    /// a contact if it has at least those values. A description from another node is a hint if it has epoch 6. If it
+    /// has epoch 5 and the high watermark 120, it is a hint only while this node is searching.
     fn classify(&self, reported: &QuorumState, now: MonotonicTime, session_timeout: Duration) -> Observation {
         let is_in_contact = self.quorum.is_active;
         // After a session timeout without a controller, also accept one with a lower epoch. That can mean that the
@@ -505,6 +512,7 @@ impl ControllerLocator {
             self.report_metrics();
             let now = self.router.executor().running_time();
             let controller = self.controller();
+            // The controller's own node is always in contact with it.
             let last_contact =
                 if controller == self.router.env().node_id() { now } else { self.state.lock().last_contact };
             let deadline = last_contact.after(self.config.election_timeout);
@@ -539,30 +547,40 @@ impl ControllerLocator {
                      and in a new cluster all of them must be formatted and running"
                 );
             }
-            let ask_repeatedly = |node: NodeId, interval: Duration| async move {
-                loop {
-                    if let Ok(response) = self.router.call(node, request, deadline).await {
-                        if self.log_id().is_none() {
-                            self.state.lock().directories.insert(node, DirectoryStage::of(&response));
-                        }
-                        if !self.is_unrelated(&response.quorum) {
-                            self.addresses.merge(response.addresses, response.searching_nodes, executor.running_time());
-                        }
-                        self.observe(node, response.quorum);
-                    }
-                    executor.sleep(interval).await;
-                }
-            };
             // Ask each voter up to five times in a round, and the other nodes once.
             let mut requests: Vec<BoxFuture<'_, _>> = Vec::new();
             for &voter in &voters {
-                requests.push(Box::pin(ask_repeatedly(voter, timeout / 5)));
+                requests.push(Box::pin(self.ask_repeatedly(voter, request, timeout / 5, deadline)));
             }
             for node in self.other_nodes(&voters, round) {
-                requests.push(Box::pin(ask_repeatedly(node, timeout)));
+                requests.push(Box::pin(self.ask_repeatedly(node, request, timeout, deadline)));
             }
             // The requests never finish, so this always waits until the deadline.
             let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(requests)).await;
+        }
+    }
+
+    /// Asks `node` for the controller until the future is dropped, and pauses for `interval` after each attempt.
+    async fn ask_repeatedly(
+        &self,
+        node: NodeId,
+        request: &FindControllerRequest,
+        interval: Duration,
+        deadline: MonotonicTime,
+    ) {
+        let executor = self.router.executor();
+        loop {
+            if let Ok(response) = self.router.call(node, request, deadline).await {
+                let has_joined_cluster = self.log_id().is_some();
+                if !has_joined_cluster {
+                    self.state.lock().directories.insert(node, DirectoryStage::of(&response));
+                }
+                if !self.is_unrelated(&response.quorum) {
+                    self.addresses.merge(response.addresses, response.searching_nodes, executor.running_time());
+                }
+                self.observe(node, response.quorum);
+            }
+            executor.sleep(interval).await;
         }
     }
 
@@ -600,7 +618,8 @@ impl ControllerLocator {
                 nodes.push(node);
             }
         }
-        // Each round takes the next few nodes, wrapping around at the end.
+        // Each round takes the next few nodes, wrapping around at the end. Of the nodes 4 to 8, round 0 takes 4, 5 and
+        // 6, and round 1 takes 7, 8 and 4.
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
         let count = nodes.len().min(OTHER_NODES_PER_ROUND);
         let mut selected = Vec::with_capacity(count);

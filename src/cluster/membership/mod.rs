@@ -173,16 +173,18 @@ impl ClusterMember {
         }
         let connection = Arc::new(ControllerConnection::new(context, config, locator));
         executor.spawn(isolation::watch(Arc::clone(&connection), Arc::clone(replicas))).detach();
-        let is_empty = state.log_id.is_none() && voter.is_none();
+        let has_joined_cluster = state.log_id.is_some();
+        let is_directory_empty = !has_joined_cluster && voter.is_none();
         let history = KnownHistory { feed: Arc::clone(&feed), applied: state.applied, incarnation_id };
         let host = QuorumHost::start(context, Arc::clone(&connection), history.clone(), voter_storage, voter);
-        if format_if_empty && is_empty && connection.config().voters.contains(&id) {
+        if format_if_empty && is_directory_empty && connection.config().voters.contains(&id) {
             executor.spawn(Arc::clone(&host).format_unless_cluster_exists(state.directory_id)).detach();
         }
         #[cfg(feature = "tiering")]
         catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
         let fetcher = MetadataFetcher { connection: Arc::clone(&connection), feed: Arc::clone(&feed), history };
+        // A *recovery* has moved this node to a new cluster, after its former cluster lost the majority of its voters.
         if let Some(recovery) = &state.recovery {
             router.other_clusters().set_former_log_ids(recovery.superseded_log_ids());
         }
@@ -219,7 +221,8 @@ impl ClusterMember {
     }
 
     /// Runs registration, heartbeats, metadata updates and the quorum's background tasks. Marks the node as failed if
-    /// the cluster rejects it, or if its cluster is *superseded*, that is, replaced by another cluster.
+    /// the cluster rejects it, or if its cluster is *superseded*, that is, replaced by another cluster. `retirement`
+    /// detects the second case, and takes the node out of service for good.
     async fn run(
         self: Arc<Self>,
         fetcher: MetadataFetcher,
@@ -254,8 +257,8 @@ impl ClusterMember {
             }
             pending().await
         };
-        // Look for a second cluster with the same cluster id. If that cluster takes precedence, `retirement` becomes
-        // required.
+        // Look for a *rival*: a second cluster with the same cluster id. If the rival takes precedence, this node's
+        // cluster is superseded.
         let watch_rivals = async {
             self.publisher.first_image().await;
             Rivalry { connection: &self.connection, router: &router, feed: &feed }.run().await;
@@ -266,8 +269,9 @@ impl ClusterMember {
             executor.spawn(quorum_host::confirmations::run(Arc::clone(&host), Arc::clone(&self.publisher)));
         let _voter_list_task =
             executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
-        // Of these three futures, only the first ever completes.
-        let superseded = race(retirement.until_required(), race(notify_lost_nodes, Box::pin(watch_rivals)));
+        let endless_work = race(notify_lost_nodes, Box::pin(watch_rivals));
+        let superseded = race(retirement.until_required(), endless_work);
+        // All these futures run together, until one of them returns the reason why the node must stop.
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {
             retirement.retire().await;
@@ -407,7 +411,8 @@ impl ClusterMember {
 
     /// Waits until this node is ready to send administrative requests.
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
-        // A node with a failed disk stays fenced, but can still send requests for its application.
+        // A node with a failed disk stays fenced, but can still send requests for its application. It only needs to
+        // have applied an image: until then, its image is empty and `is_cluster` returns `false`.
         if self.disk.has_failed() && self.publisher.image().is_cluster() {
             return Ok(());
         }

@@ -52,7 +52,9 @@ pub(super) struct MetadataPublisher {
     applied_version: AtomicU64,
     /// The topics of that image for which this node has yet to create some replicas.
     unfinished_topics: Mutex<SortedSet<TopicId>>,
+    /// The version of the latest applied image that left no replica to report to the controller.
     ready_version: AtomicU64,
+    /// The metadata version in the file `node.taffrail`, which stores this node's state across restarts.
     stored_version: AtomicU64,
     changed: Notify,
 }
@@ -199,6 +201,7 @@ impl MetadataPublisher {
         loop {
             let image = self.feed.image();
             self.connection.locator().set_nodes(&image);
+            // Note what this round is based on, so that the wait after the round can detect a change.
             let voters = self.connection.locator().voters();
             let disk_condition = disk.condition();
             let silent_followers = self.silence.silent_followers();
@@ -208,15 +211,9 @@ impl MetadataPublisher {
             let already_recorded = std::mem::take(&mut recorded);
             let remaining = executor.run_blocking(move || publisher.apply(&image, &already_recorded)).await;
 
-            let mut version_with_reports = None;
-            if !remaining.reports.is_empty()
-                && let Some(node_epoch) = node_epoch
-            {
-                // If the request fails, a later round sends the reports again.
-                version_with_reports = self.report(node_epoch, &remaining.reports).await.ok();
-            }
-            if let Some(version) = version_with_reports {
-                self.until_committed(version).await;
+            let version_with_reports = self.try_report(node_epoch, &remaining.reports).await;
+            if let Some(version_with_reports) = version_with_reports {
+                self.until_committed(version_with_reports).await;
                 recorded = remaining.reports;
             } else {
                 // Wait for the next image. Also wake up if the voters change, to save them in `node.taffrail`.
@@ -234,6 +231,15 @@ impl MetadataPublisher {
             }
             yield_now().await;
         }
+    }
+
+    /// Like [`Self::report`], but returns `None` if there are no reports, if this process is not registered, or if the
+    /// request fails. A later round sends any remaining reports again.
+    async fn try_report(&self, node_epoch: Option<NodeEpoch>, reports: &[ReplicaReport]) -> Option<u64> {
+        if reports.is_empty() {
+            return None;
+        }
+        self.report(node_epoch?, reports).await.ok()
     }
 
     /// Waits until the feed has an image with at least this version.

@@ -148,9 +148,11 @@ impl ControllerService {
         let quorum = Some(self.host.leadership()?);
         // Confirm the leadership before reporting the latest version or a rollback, because another controller may have
         // been elected without this node's knowledge.
-        if start.is_none() || !self.image().includes(known) {
+        let asks_for_latest_version = start.is_none();
+        if asks_for_latest_version || !self.image().includes(known) {
             self.host.confirm_leadership().await?;
         }
+        // Check again, because the image may have advanced during the confirmation.
         if !self.image().includes(known) {
             let log_id = self.image().log_id().unwrap_or_default();
             return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, quorum, ..Default::default() });
@@ -211,6 +213,7 @@ impl ControllerService {
     pub(super) async fn wait_for_observers(&self, deadline: MonotonicTime) {
         let end = self.feed.end();
         let image = self.image();
+        // A fetch that starts at `end` shows that its sender has all earlier entries.
         let is_current = |id| id == self.node_id || self.observers.lock().get(&id).is_some_and(|start| *start >= end);
         let all_current = || image.nodes().all(|node| !node.is_active() || is_current(node.registration.id));
         let fetched = self.observer_fetched.until_true(all_current);
@@ -233,6 +236,9 @@ impl ControllerService {
     /// Returns the id of a snapshot that includes the entry at `index`. The previous snapshot is reused if it includes
     /// that entry and the feed still has all entries after the snapshot. Downloads can therefore finish although the
     /// metadata changes.
+    ///
+    /// For example, a snapshot that ends with entry 99 serves a fetch from entry 50 for as long as the feed starts at
+    /// or before entry 100.
     fn prepare_snapshot(&self, index: Offset) -> Option<SnapshotId> {
         let mut snapshot = self.snapshot.lock();
         let is_reusable = match &*snapshot {

@@ -45,6 +45,7 @@ impl Survivor {
         let state = NodeState::read(&log_dir)?.ok_or_else(not_a_member)?;
         let meta = log_dir.read_meta_properties()?.ok_or_else(not_a_member)?;
         let recovery = match &state.recovery {
+            // The node has not joined the new cluster since the earlier attempt, so this call repeats that recovery.
             Some(earlier_attempt) if state.is_newly_recovered() => earlier_attempt.clone(),
             _ => Recovery {
                 former_cluster_id: meta.cluster_id.ok_or_else(not_a_member)?,
@@ -109,6 +110,7 @@ impl Survivor {
         if let Some(image) = image {
             self.replace_metadata_log(image, clock)?;
         } else if self.log_dir.has_metadata_log {
+            // The next start then treats the metadata log as corrupt, and moves it to another directory.
             VoterIdentity::invalidate(&self.log_dir)?;
         }
 
@@ -154,12 +156,13 @@ impl Survivor {
 /// Checks that the new `cluster_id` is not one that this node has left: neither that of the cluster that it leaves in
 /// `recovery`, nor that of the cluster that it left in its previous recovery, which `state` records.
 fn check_cluster_id(cluster_id: &str, recovery: &Recovery, state: &NodeState) -> Result<()> {
-    let leaves_it = |recovery: &Recovery| recovery.former_cluster_id == cluster_id;
-    if !leaves_it(recovery) && !state.recovery.as_ref().is_some_and(leaves_it) {
+    let is_being_left = recovery.former_cluster_id == cluster_id;
+    let was_left_before = state.recovery.as_ref().is_some_and(|previous| previous.former_cluster_id == cluster_id);
+    if !is_being_left && !was_left_before {
         return Ok(());
     }
     let has_joined_recovered_cluster = state.recovery.is_some() && !state.is_newly_recovered();
-    let reason = if leaves_it(recovery) && has_joined_recovered_cluster {
+    let reason = if is_being_left && has_joined_recovered_cluster {
         format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it")
     } else {
         format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes")

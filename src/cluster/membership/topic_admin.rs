@@ -148,7 +148,8 @@ impl TopicAdmin<'_> {
 
     async fn delete(&self, id: TopicId) -> Result<Reply> {
         match self.call_noting_retry(Command::DeleteTopicById { id }).await? {
-            // An earlier attempt may have deleted the topic before its response was lost.
+            // `Conflict` means that no topic has this id. An earlier attempt may have deleted the topic before its
+            // response was lost.
             (Ok(Reply::Conflict), Attempt::Retry) => Ok(Reply::Done),
             (reply, _) => reply,
         }
@@ -158,7 +159,9 @@ impl TopicAdmin<'_> {
         let (_, previous_count) = self.look_up(name).await?;
         let command = Command::AddPartitions { name: name.to_owned(), total, assignments: assignments.to_vec() };
         match self.call_noting_retry(command).await? {
-            // An earlier attempt may have added the partitions before its response was lost.
+            // An earlier attempt may have added the partitions before its response was lost. Suppose that the topic had
+            // 4 partitions, and `total` is 6. If a retry is rejected because the topic has 6 already, and the new ones
+            // have the requested replicas, the call has succeeded.
             (Err(error @ Error::InvalidPartitions { partitions, .. }), Attempt::Retry)
                 if previous_count < total && partitions == total =>
             {

@@ -147,8 +147,8 @@ impl VoterStorage {
         let identity = VoterIdentity::read(log_dir)?;
         let log = log_dir.open_metadata_log(&self.checkpoints, &self.clock)?;
         let is_newly_formatted = identity.is_some() && !has_joined_cluster;
-        // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
-        // vote twice in one epoch, so the log is not used.
+        // A log may be empty because its segments were lost, together with the votes that they recorded. If this node
+        // kept its identity, it could then vote a second time in one epoch. The log is therefore not used.
         if log.is_empty() && !is_newly_formatted {
             return Ok(None);
         }
@@ -228,6 +228,8 @@ impl VoterStorage {
             quorum.map_err(|reason| Error::InvalidConfig { setting: "quorum", reason })
         };
         let mut controller = QuorumController::with_quorum(log, node_id, Arc::clone(&self.feed), Box::new(factory))?;
+        // The id of this run marks the elections that the controller records. If this node turns out to be the first
+        // leader of a new cluster, the id also becomes part of the metadata log's id.
         let run_id = self.random.uuid();
         controller.record_elections(u128::from_be_bytes(run_id));
         let log_id = MetadataLogId::new(self.clock.wall(), run_id);

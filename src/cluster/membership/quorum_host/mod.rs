@@ -289,7 +289,11 @@ impl QuorumHost {
     }
 
     /// Passes another member's message to the quorum, which validates the sender and the content. Drops the message
-    /// unless the sender has the same [history](known_history) as this node.
+    /// unless the sender has the same [history](known_history) of committed metadata as this node. A node that runs on
+    /// a copy of a directory may have another.
+    ///
+    /// Each message carries its sender's *position* in that history. This node cannot check a position that is ahead
+    /// of its own. It then responds with its own position, which the sender checks before it sends the message again.
     pub(crate) fn receive(&self, from: NodeId, request: &QuorumMessageRequest) -> Result<QuorumMessageResponse> {
         let message = &request.message;
         if message.len() > MAX_QUORUM_MESSAGE_BYTES {
@@ -298,10 +302,10 @@ impl QuorumHost {
                 limit: MAX_QUORUM_MESSAGE_BYTES,
             }));
         }
-        // Two cases skip the check, so that a sole voter can find out whether it runs on an old copy of its directory.
-        // It does so by asking a node that contacts it to describe its log. The sole voter therefore accepts all
-        // messages, which is safe because it follows no other node. The other node accepts the request for that
-        // description, which changes nothing.
+        // A sole voter may run on an old copy of its directory. To find out, it asks any node that contacts it to
+        // describe its log. That exchange must work between different histories, so two cases skip the check:
+        // - The sole voter accepts all messages. This is safe, because it follows no other node.
+        // - Any node accepts a request to describe its log (a *state request*), which changes nothing.
         if !self.is_sole_voter() && !is_state_request(message) {
             let checked = request.checked_position.as_ref().map(decode_position);
             match self.history.compare(decode_position(&request.position), checked) {
@@ -377,7 +381,8 @@ impl QuorumHost {
                 controller
             };
             let mut round = pin!(executor.run_blocking(round));
-            if let Some(finished) = self.hold_off_election(round.as_mut()).await {
+            let finished_in_time = self.hold_off_election(round.as_mut()).await;
+            if let Some(finished) = finished_in_time {
                 controller = finished;
             } else {
                 self.withdraw_leadership();
@@ -396,6 +401,9 @@ impl QuorumHost {
     ///
     /// Returns `None` if the round is still running one election timeout after the resending has stopped. The other
     /// voters may be electing a new leader by then.
+    ///
+    /// With an election timeout of 1 s, for example, a blocked leader resends its messages every 200 ms for 3 s. It
+    /// then waits silently for 1 s, and returns `None`.
     async fn hold_off_election<T>(&self, mut round: impl Future<Output = T> + Send + Unpin) -> Option<T> {
         let executor = self.connection.executor();
         let timeout = self.connection.config().election_timeout;
@@ -454,13 +462,14 @@ impl QuorumHost {
     /// A node resigns only once for each failure of its disk. Otherwise, if the disks of all voters failed, the voters
     /// would pass the role around for ever.
     fn resign_if_disk_failed(&self, inputs: &mut Vec<Input>) {
-        let is_leader = self.is_replaceable_leader();
-        if is_leader {
+        let can_hand_over = self.is_replaceable_leader();
+        if can_hand_over {
+            // If a file operation has failed, test the disk now, so that `has_failed` is up to date.
             self.disk.check_errors();
         }
         if !self.disk.has_failed() {
             self.has_resigned.store(false, Ordering::Relaxed);
-        } else if is_leader && !self.has_resigned.load(Ordering::Relaxed) {
+        } else if can_hand_over && !self.has_resigned.load(Ordering::Relaxed) {
             self.has_resigned.store(true, Ordering::Relaxed);
             inputs.insert(0, Input::Resign);
         }
@@ -508,6 +517,8 @@ impl QuorumHost {
             let timeout = connection.config().election_timeout;
             // Errors are ignored, because the quorum resends lost messages.
             let Ok(response) = connection.call_node(to, &request, timeout).await else { return };
+            // A recipient that is behind this node has dropped the message, and asks this node to compare the
+            // histories.
             let Some(position) = response.position_to_check else { return };
             if history.contradicts(decode_position(&position)) {
                 report_other_history(&connection, to);

@@ -15,9 +15,14 @@
 //! `node.taffrail`, and open the replica. Other replicas do not wait for the first step, because the position is stored
 //! with a list of the copies that remain.
 //!
+//! Suppose that the stored position is version 40, that a replica is moved away in version 45 and back in version 50,
+//! and that the node next applies version 60. The replica was added after version 40, so its directory is an earlier
+//! copy. Once version 60 is stored and the copy is gone, the replica counts as assigned, and is created empty.
+//!
 //! A round does not wait for a replica's disk for long. [`ReplicaJobs`] open, reconfigure and close the replicas, and
 //! the removal thread deletes their files. A directory is *busy* meanwhile, and a replica of that name waits for a
-//! later round. Only the first image's replicas are opened within the round, because the node serves nothing until then.
+//! later round. Only the first image's replicas are opened within the round, because the node serves nothing until
+//! then.
 
 mod jobs;
 mod strays;
@@ -71,6 +76,7 @@ pub(super) struct ReplicaLoader {
     withheld: SortedMap<PartitionId, Withheld>,
     /// The topics with new replicas that the latest round has left for the next one.
     unfinished_topics: SortedSet<TopicId>,
+    /// Where to look for *strays*, the partition directories that this node should no longer have.
     strays: Strays,
     /// The directories that were handed to the removal thread. When the thread has finished with one, it is checked
     /// again for being a stray, in case the removal has failed.
@@ -106,7 +112,13 @@ struct Withheld {
     needs_report: bool,
     /// Whether this is a replica of a new partition, whose creation was held up by a slow disk or by a lack of file
     /// descriptors or memory. It has had no records to lose, so it is reported as intact once it is open.
-    is_new: bool,
+    is_delayed_creation: bool,
+}
+
+impl Withheld {
+    const fn offline(is_delayed_creation: bool) -> Self {
+        Self { opened: None, needs_report: true, is_delayed_creation }
+    }
 }
 
 impl ReplicaLoader {
@@ -150,7 +162,7 @@ impl ReplicaLoader {
             self.unfinished_topics.extend(image.topics().map(|topic| topic.id));
         }
         if self.state.is_newly_recovered() {
-            let is_assigned = self.position_test();
+            let is_assigned = self.assigned_at_stored_position();
             let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
             self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
             return self.store_position(image, contacts, self.state.earlier_copies.clone());
@@ -196,7 +208,9 @@ impl ReplicaLoader {
             }
             let condition = match replica.opened {
                 None => ReplicaCondition::Offline,
-                Some(_) if replica.is_new && !self.state.incomplete.contains(id) => ReplicaCondition::Intact,
+                Some(_) if replica.is_delayed_creation && !self.state.incomplete.contains(id) => {
+                    ReplicaCondition::Intact
+                }
                 Some(_) => ReplicaCondition::Incomplete,
             };
             reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
@@ -256,19 +270,13 @@ impl ReplicaLoader {
         let is_first_image = previous.version() == 0;
         self.unfinished_topics.clear();
         let unopened = self.find_unopened(&changed, &current);
-        if !is_first_image {
-            let ids = unopened.iter().map(PartitionToOpen::id);
-            self.creating.extend(ids.filter(|id| previous.partition(id.topic_id, id.index).is_none()));
-            self.creating.retain(|id| image.topic_by_id(id.topic_id).is_some());
-        }
-        let unopened = self.defer_busy(unopened);
         let opened = if is_first_image {
-            // A starting node must find all its losses before it is unfenced.
-            let requests = self.record_suspects(unopened);
-            requests.iter().map(PartitionToOpen::id).zip(self.log_manager.open_partitions(&requests)).collect()
+            self.open_at_startup(unopened)
         } else {
-            let selected = self.select_for_round(unopened);
-            let requests = self.record_suspects(selected);
+            self.note_new_partitions(&unopened, image, &previous);
+            let available = self.defer_busy(unopened);
+            let selected = self.select_for_round(available);
+            let requests = self.record_suspected_losses(selected);
             self.open_in_background(image, &requests)
         };
         self.finish_opening(image, opened);
@@ -304,6 +312,27 @@ impl ReplicaLoader {
         if is_first_image {
             self.log_manager.metrics().report_recoveries();
         }
+    }
+
+    /// Opens replicas and waits for the results, because a starting node must find all its losses before it is
+    /// unfenced.
+    fn open_at_startup(&mut self, unopened: Vec<PartitionToOpen<'_>>) -> Vec<(PartitionId, Result<Partition>)> {
+        let available = self.defer_busy(unopened);
+        let requests = self.record_suspected_losses(available);
+        requests.iter().map(PartitionToOpen::id).zip(self.log_manager.open_partitions(&requests)).collect()
+    }
+
+    /// Adds the `unopened` replicas whose partitions did not exist in the `previous` image to `creating`, and removes
+    /// those of deleted topics.
+    fn note_new_partitions(
+        &mut self,
+        unopened: &[PartitionToOpen<'_>],
+        image: &MetadataImage,
+        previous: &MetadataImage,
+    ) {
+        let ids = unopened.iter().map(PartitionToOpen::id);
+        self.creating.extend(ids.filter(|id| previous.partition(id.topic_id, id.index).is_none()));
+        self.creating.retain(|id| image.topic_by_id(id.topic_id).is_some());
     }
 
     /// Returns the topics that have changed since the `previous` image, have a replica that is not in use yet, or are
@@ -419,16 +448,17 @@ impl ReplicaLoader {
     }
 
     /// Returns a predicate that tells whether this node may keep or create a directory for a partition. It is
-    /// [`Self::position_test`], except that it rejects a replica whose earlier copy is still being deleted.
-    fn assignment_test(&self) -> impl Fn(PartitionId, &PartitionImage) -> bool + use<> {
-        let is_assigned = self.position_test();
+    /// [`Self::assigned_at_stored_position`], except that it rejects a replica whose earlier copy is still being
+    /// deleted.
+    fn assigned_without_earlier_copy(&self) -> impl Fn(PartitionId, &PartitionImage) -> bool + use<> {
+        let is_assigned = self.assigned_at_stored_position();
         let earlier_copies: SortedSet<_> = self.state.earlier_copies.iter().copied().collect();
         move |id, partition| is_assigned(partition) && !earlier_copies.contains(&id)
     }
 
     /// Returns a predicate that tells whether a partition has a replica on this node. A replica that was added after
     /// the position stored in `node.taffrail` does not count yet, because any earlier copy must be deleted first.
-    fn position_test(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
+    fn assigned_at_stored_position(&self) -> impl Fn(&PartitionImage) -> bool + use<> {
         let node = self.scheduler.env().node_id();
         let stored_version = self.state.applied.version;
         move |partition| partition.state.replicas.contains(&node) && !partition.was_added_after(node, stored_version)
@@ -436,7 +466,7 @@ impl ReplicaLoader {
 
     /// Closes the replicas that were moved off this node, and removes them from the routes.
     fn close_unassigned(&mut self, image: &MetadataImage) {
-        let is_assigned = self.assignment_test();
+        let is_assigned = self.assigned_without_earlier_copy();
         let is_unassigned = |id: PartitionId| {
             image.partition(id.topic_id, id.index).is_some_and(|partition| !is_assigned(id, partition))
         };
@@ -533,11 +563,11 @@ impl ReplicaLoader {
             return;
         }
         let busy = self.busy_directories();
-        let is_assigned = self.assignment_test();
-        let is_stray = |id, name: &TopicPartition| {
-            let Some(topic) = image.topic_by_id(id) else { return true };
-            let partition = image.partition(id, name.partition);
-            let id = PartitionId::new(id, name.partition);
+        let is_assigned = self.assigned_without_earlier_copy();
+        let is_stray = |topic_id, name: &TopicPartition| {
+            let Some(topic) = image.topic_by_id(topic_id) else { return true };
+            let partition = image.partition(topic_id, name.partition);
+            let id = PartitionId::new(topic_id, name.partition);
             topic.name == name.topic && partition.is_some_and(|partition| !is_assigned(id, partition))
         };
         let entries = self.strays.list(self.log_manager.log_dir());
@@ -569,7 +599,8 @@ impl ReplicaLoader {
                 remaining.push(id);
             }
         }
-        self.strays.is_none().then_some(remaining)
+        // `remove_strays` leaves possible strays only after an error, and an earlier copy may be among them.
+        if self.strays.is_none() { Some(remaining) } else { None }
     }
 
     /// Returns the replicas whose directories are not busy. Leaves the rest for a later round, by adding their topics
@@ -586,13 +617,14 @@ impl ReplicaLoader {
         let waiting_since = std::mem::take(&mut self.waiting_since);
         for request in &unopened {
             let Some(directory) = busy_directory(request) else { continue };
+            // If the directory is queued for removal, have its files moved aside first, which frees its name sooner.
             self.log_manager.removals().free_name(directory);
             self.unfinished_topics.insert(request.metadata.id);
             let since = waiting_since.get(&request.id()).copied().unwrap_or(now);
             self.waiting_since.insert(request.id(), since);
             if now.since(since) >= max_wait && self.has_other_complete_replica(request) {
-                let is_new = self.creating.contains(&request.id());
-                self.withheld.entry(request.id()).or_insert(Withheld { opened: None, needs_report: true, is_new });
+                let is_delayed_creation = self.creating.contains(&request.id());
+                self.withheld.entry(request.id()).or_insert(Withheld::offline(is_delayed_creation));
             }
         }
         unopened.retain(|request| busy_directory(request).is_none());
@@ -606,9 +638,11 @@ impl ReplicaLoader {
         let (mut offline, mut new): (Vec<_>, Vec<_>) =
             unopened.into_iter().partition(|request| self.withheld.contains_key(&request.id()));
         new.sort_by_key(|request| request.metadata.partitions.len());
-        let limit = self.scheduler.env().cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
-        let limit = limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND).saturating_sub(self.opening.pending().len()).max(1);
-        let rest = new.split_off(new.len().min(limit));
+        let configured_limit = self.scheduler.env().cluster().and_then(|cluster| cluster.max_new_replicas_per_round);
+        let limit = configured_limit.unwrap_or(MAX_NEW_REPLICAS_PER_ROUND);
+        // The replicas that earlier rounds are still opening count towards the limit, but each round may start one.
+        let room = limit.saturating_sub(self.opening.pending().len()).max(1);
+        let rest = new.split_off(new.len().min(room));
         self.unfinished_topics.extend(rest.iter().map(|request| request.metadata.id));
         new.append(&mut offline);
         new
@@ -616,11 +650,11 @@ impl ReplicaLoader {
 
     /// Lists the replicas that show signs of lost data as incomplete in `node.taffrail`. Returns the replicas that may
     /// be opened, which are all of them unless that write fails.
-    fn record_suspects<'a>(&mut self, mut requests: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
+    fn record_suspected_losses<'a>(&mut self, mut requests: Vec<PartitionToOpen<'a>>) -> Vec<PartitionToOpen<'a>> {
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
         let mut suspect = SortedSet::new();
         for request in &requests {
-            if !self.is_new(request.id()) && self.log_manager.is_suspect(request) {
+            if !self.is_delayed_creation(request.id()) && self.log_manager.is_suspect(request) {
                 suspect.insert(request.id());
             }
         }
@@ -672,10 +706,10 @@ impl ReplicaLoader {
 
     /// Adds the replicas that were opened to `withheld`, unless `image` no longer has them on this node.
     fn finish_opening(&mut self, image: &MetadataImage, opened: Vec<(PartitionId, Result<Partition>)>) {
-        let is_assigned = self.assignment_test();
+        let is_assigned = self.assigned_without_earlier_copy();
         let (ids, results): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
         for (id, result) in ids.into_iter().zip(self.log_manager.persist_replicas(results)) {
-            let was_created = self.creating.remove(&id);
+            let is_new_partition = self.creating.remove(&id);
             let is_wanted = image.partition(id.topic_id, id.index).is_some_and(|partition| is_assigned(id, partition));
             let Some(metadata) = image.topic_by_id(id.topic_id).filter(|_| is_wanted) else {
                 match result {
@@ -695,8 +729,9 @@ impl ReplicaLoader {
                         "failed to open {}",
                         request.name()
                     );
-                    let is_new = error.is_shortage() && was_created;
-                    self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new });
+                    let lacks_descriptors_or_memory = error.is_shortage();
+                    let is_delayed_creation = lacks_descriptors_or_memory && is_new_partition;
+                    self.withheld.entry(id).or_insert(Withheld::offline(is_delayed_creation));
                 }
             }
         }
@@ -704,7 +739,7 @@ impl ReplicaLoader {
 
     /// Returns the replicas of `topics` that are assigned to this node but not open.
     fn find_unopened<'a>(&self, topics: &[&'a TopicImage], current: &Topics) -> Vec<PartitionToOpen<'a>> {
-        let is_assigned = self.assignment_test();
+        let is_assigned = self.assigned_without_earlier_copy();
         let mut requests = Vec::new();
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
@@ -731,17 +766,17 @@ impl ReplicaLoader {
         opened.maintenance().stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
-        let is_new = self.is_new(request.id());
-        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report, is_new });
+        let is_delayed_creation = self.is_delayed_creation(request.id());
+        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report, is_delayed_creation });
         Ok(())
     }
 
     fn set_offline(&mut self, id: PartitionId) {
-        self.withheld.entry(id).or_insert(Withheld { opened: None, needs_report: true, is_new: false });
+        self.withheld.entry(id).or_insert(Withheld::offline(/* is_delayed_creation */ false));
     }
 
-    fn is_new(&self, id: PartitionId) -> bool {
-        self.withheld.get(&id).is_some_and(|replica| replica.is_new)
+    fn is_delayed_creation(&self, id: PartitionId) -> bool {
+        self.withheld.get(&id).is_some_and(|replica| replica.is_delayed_creation)
     }
 
     /// Lists a replica that was just opened as incomplete in `node.taffrail`, if it may lack committed records.
@@ -769,6 +804,8 @@ impl ReplicaLoader {
         if partition.repair().has_lost_compacted_tail() && can_fetch_again {
             // The other replicas may have losses that they have yet to report, so keep the log until a leader responds.
             // It is discarded then, if that leader may have compacted away the tombstones that this replica lost.
+            // Lowering the horizon arranges that: a follower discards its log if the leader's tombstone horizon is
+            // above both its own horizon and its log end offset.
             let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
             partition.replication().lower_tombstone_horizon(intact_end)?;
         }

@@ -85,8 +85,9 @@ pub(super) async fn handle(
         Goal::Removed(node_id)
     } else {
         let key = invite(connection, image, node_id).await?;
-        // If the node has joined with a new identity meanwhile, `key` may be that of its lost log. Such a learner would
-        // never catch up, so let the caller ask again.
+        // Suppose that the node responds with identity A, loses its log, and joins as B before this code continues.
+        // Adding A would create a learner that never catches up. If the node's identities in the quorum have changed,
+        // therefore let the caller ask again.
         let latest = host.leadership()?;
         if directory_ids(&latest, node_id) != directory_ids(&quorum, node_id) {
             return Ok(ChangeVotersResponse { is_complete: false, quorum: latest });
@@ -187,11 +188,16 @@ pub(super) fn is_member(quorum: &QuorumState, node_id: NodeId) -> bool {
     identities(quorum, node_id).next().is_some()
 }
 
-/// Returns `true` if `node_id`, which runs `host`, belongs to the quorum but has to copy the metadata log before it votes.
+/// Returns `true` if `node_id`, which runs `host`, belongs to the quorum but has to copy the metadata log before it
+/// votes.
 pub(super) fn is_joining(quorum: &QuorumState, node_id: NodeId, host: &QuorumHost) -> bool {
-    let Some(directory_id) = host.directory_id() else { return is_member(quorum, node_id) };
+    let Some(directory_id) = host.directory_id() else {
+        // The node has no metadata log.
+        return is_member(quorum, node_id);
+    };
     let is_learner = quorum.learners.iter().any(|learner| learner.node_id == node_id);
-    is_learner || identities(quorum, node_id).any(|member| !has_directory(member, directory_id))
+    let is_listed_with_lost_log = identities(quorum, node_id).any(|member| !has_directory(member, directory_id));
+    is_learner || is_listed_with_lost_log
 }
 
 /// Returns the voter and the learner with the id `node_id`, if they exist.
