@@ -51,7 +51,8 @@ pub(super) struct Follower {
     epoch: LeaderEpoch,
     /// The queue of the task that fetches from the leader.
     fetcher: Arc<WorkQueue>,
-    /// `None` forces another fetch even if nothing has changed.
+    /// What the latest fetch has told the leader. The follower fetches again as soon as that is out of date. `None`
+    /// forces another fetch even if nothing has changed.
     reported: Option<Report>,
     /// Whether the leader's high watermark may wait for this replica, because it has offered to be in the ISR.
     may_be_awaited: bool,
@@ -66,6 +67,7 @@ pub(super) struct Follower {
     queued: Option<QueuedChange>,
     /// `None` while a worker changes the log.
     writer: Option<Box<FollowerWriter>>,
+    /// Set while the follower backs off. The partition stays out of the fetch session until this time.
     retry_at: Option<MonotonicTime>,
     backoff: Backoff,
     /// Supplies the delays instead of `backoff` while the leader has yet to learn of its own election.
@@ -80,7 +82,9 @@ pub(super) struct Follower {
 struct Report {
     position: FetchPosition,
     intact_offset: Offset,
+    /// Whether the follower has asked the leader not to wait for it, because its writes fail or its disk is slow.
     stays_out_of_isr: bool,
+    /// The missing or invalid object, if any, that the follower has seen in the object store.
     tier_fault: Option<Fault>,
 }
 
@@ -275,6 +279,7 @@ impl Follower {
 
     /// Calls `submit` if the log start offset can advance. The job must call [`Self::end_deletion`].
     pub(super) fn start_deletion(&mut self, log: &ReplicatedLog, submit: impl FnOnce() -> Job<()>) {
+        // These cheap checks avoid reading the partition's offsets.
         let may_be_due = self.retry_at.is_none() && self.target_log_start > Offset::ZERO;
         if may_be_due && self.can_advance_log_start(&log.partition.log_state()) {
             self.deletion = Some(submit());
@@ -327,8 +332,9 @@ impl Follower {
                 return None;
             }
         };
+        let requires_catch_up_point = response.required.is_some();
         let needs_disk = response.changes_position()
-            || response.required.is_some()
+            || requires_catch_up_point
             || response.tombstone_horizon > log.partition.replication().tombstone_horizon();
         self.queued = Some(QueuedChange::Response { offset, response });
         if needs_disk {

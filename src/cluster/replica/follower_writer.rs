@@ -194,7 +194,8 @@ impl FollowerWriter {
         let horizon = response.tombstone_horizon;
         if horizon > partition.replication().tombstone_horizon() {
             let end = partition.log_end_offset();
-            // A log that ends at zero has no records, so it cannot have missed their tombstones.
+            // Suppose that this log ends at 50, and the leader's horizon is 90. The leader may have removed a tombstone
+            // at 70 for a key that this log still has. A log that ends at zero has no keys, and so is not affected.
             if Offset::ZERO < end && end < horizon {
                 discard_outdated_log(partition, end, horizon)?;
                 return Ok(NextFetch::Immediately);
@@ -219,18 +220,10 @@ impl FollowerWriter {
                 Err(error) => return Err(error),
             }
         }
-        // `required` is the point that this follower must reach to have caught up. The leader repeats it in each
-        // response until the follower has reached it.
-        let Some(point) = response.required else { return Ok(NextFetch::Immediately) };
-        let offsets = partition.log_state();
-        if offsets.durable < point.offset || log.stays_out_of_isr {
-            return Ok(NextFetch::Immediately);
+        match response.required {
+            Some(point) => store_catch_up_if_reached(log, point),
+            None => Ok(NextFetch::Immediately),
         }
-        if partition.replication().caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
-            partition.replication().record_catch_up(point)?;
-            return Ok(NextFetch::EvenIfUnchanged);
-        }
-        Ok(NextFetch::Immediately)
     }
 
     /// Decides whether the records at and after `offset` may be removed. Saves them first if they may be committed.
@@ -241,8 +234,10 @@ impl FollowerWriter {
             return Ok(Removal::Allowed);
         }
         let caught_up_epoch = partition.replication().caught_up_epoch(&offsets, offsets.log_end);
-        // An unclean election or an operator may have accepted a loss since this replica last caught up.
-        let is_loss_accepted = caught_up_epoch < log.accepted_loss_epoch;
+        // An unclean election or an operator may have accepted a loss since this replica last caught up. If that
+        // happened in epoch 5, a replica that has caught up only in epoch 4 may remove committed records. One that has
+        // caught up in epoch 5 has only records that survived the loss, and must keep the committed ones.
+        let is_loss_accepted = ranks_below(caught_up_epoch, log.accepted_loss_epoch);
         if is_loss_accepted {
             // Records above the high watermark are kept too, because they may have been committed elsewhere.
             keep_records(partition, offset, self.epoch)?;
@@ -275,7 +270,7 @@ impl FollowerWriter {
     fn follow_tier(&mut self, log: &mut DetachedLog, leader: Option<LeaderTier>) {
         self.tier.set_matching_leader(leader);
         if let Some(leader) = leader {
-            log.leader_log_start = log.leader_log_start.min(Some(leader.log_start));
+            log.leader_log_start = log.leader_log_start.map(|local_start| local_start.min(leader.log_start));
         }
     }
 
@@ -353,13 +348,38 @@ impl FollowerWriter {
     }
 }
 
+/// Compares two ranks. `None` means that a replica has not caught up in any epoch, which is the lowest rank.
+fn ranks_below(rank: Option<LeaderEpoch>, other: Option<LeaderEpoch>) -> bool {
+    match (rank, other) {
+        (Some(epoch), Some(other_epoch)) => epoch < other_epoch,
+        (None, Some(_)) => true,
+        (_, None) => false,
+    }
+}
+
+/// Stores the `point` that the leader requires this follower to reach, once the records below it are durable. The
+/// leader repeats the point in each response until the follower reports that it has caught up.
+fn store_catch_up_if_reached(log: &DetachedLog, point: CatchUpPoint) -> Result<NextFetch> {
+    let partition = &log.partition;
+    let offsets = partition.log_state();
+    if offsets.durable < point.offset || log.stays_out_of_isr {
+        return Ok(NextFetch::Immediately);
+    }
+    let rank = partition.replication().caught_up_epoch(&offsets, offsets.durable);
+    if ranks_below(rank, Some(point.epoch)) {
+        partition.replication().record_catch_up(point)?;
+        return Ok(NextFetch::EvenIfUnchanged);
+    }
+    Ok(NextFetch::Immediately)
+}
+
 /// Removes the records at and after `offset`, which the leader lacks.
 fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let rank = partition.replication().caught_up_epoch(&offsets, offsets.log_end);
     let removes_all_epochs = offset <= offsets.local_log_start;
     // Store the rank first if the remaining records might not show it.
-    if removes_all_epochs || partition.replication().caught_up_epoch(&offsets, offset) < rank {
+    if removes_all_epochs || ranks_below(partition.replication().caught_up_epoch(&offsets, offset), rank) {
         keep_caught_up_epoch(partition, offset)?;
     }
     // A truncation below the local log moves the log start offset, which must not pass the uploaded records.

@@ -139,7 +139,10 @@ impl LeaderReplica {
         let log = partition.log_state();
         let caught_up_epoch = partition.replication().caught_up_epoch(&log, start);
         let has_uncommitted_records = log.high_watermark < start;
-        let predates_accepted_loss = caught_up_epoch < assignment.accepted_loss_epoch;
+        // `accepted_loss_epoch` is the epoch of the latest unclean election, or of a loss that an operator
+        // acknowledged.
+        let predates_accepted_loss =
+            assignment.accepted_loss_epoch.is_some_and(|loss_epoch| !has_caught_up_in(loss_epoch, caught_up_epoch));
         let changes_what_is_committed = has_uncommitted_records || predates_accepted_loss;
         // No election compares the log of the only replica with another.
         let is_only_replica = assignment.state.replicas.len() == 1;
@@ -310,6 +313,9 @@ impl LeaderReplica {
     ///
     /// The point has the epoch that ranks this leader's committed records. Once a record of this epoch is committed,
     /// that is this epoch. Until then, it is the epoch in which the leader had caught up when it began to lead.
+    ///
+    /// Suppose that epoch 7 begins at offset 100, and that the leader had caught up in epoch 5. The point is epoch 5 at
+    /// offset 100 until the record at offset 100 is committed, and epoch 7 at offset 100 afterwards.
     fn required_catch_up(&self) -> Option<CatchUpPoint> {
         let has_committed_own_records = self.high_watermark > self.epoch_start_offset;
         let epoch = if has_committed_own_records { self.epoch() } else { self.caught_up_epoch? };
@@ -378,7 +384,8 @@ impl LeaderReplica {
     /// Returns the electable followers that are not known to have followed this leader since `time`. A follower that
     /// was only proposed for the ISR is included only if all electable followers are lost.
     pub(super) fn followers_lost_since(&self, time: MonotonicTime) -> Vec<NodeId> {
-        let lost = self.electable_followers().filter(|(_, follower)| follower.followed_at() < Some(time));
+        let is_lost = |follower: &RemoteReplica| follower.followed_at().is_none_or(|followed_at| followed_at < time);
+        let lost = self.electable_followers().filter(|(_, follower)| is_lost(follower));
         let mut lost: Vec<_> = lost.map(|(node, _)| node).collect();
         if lost.len() < self.electable_followers().count() {
             // Commits may continue without a replica that was only proposed for the ISR.
@@ -405,24 +412,8 @@ impl LeaderReplica {
             offsets.durable = offsets.high_watermark;
         }
         let output = log.replication.poll(&view(&offsets), now);
-        let rejected_change = if let Some(violation) = self.find_violation(&output, &offsets) {
-            if self.violation.is_none() {
-                trace::warn!(log.partition, error = &violation, "the replication protocol returned an invalid result");
-            }
-            self.violation = Some(violation);
-            output.isr_change
-        } else {
-            self.violation = None;
-            if self.may_commit() && output.high_watermark > self.high_watermark {
-                self.high_watermark = output.high_watermark;
-                log.partition.replication().update_high_watermark(output.high_watermark);
-                offsets.high_watermark = log.partition.high_watermark();
-            }
-            match output.isr_change {
-                Some(change) => self.replace_isr_change(change, log.id, isr_changes),
-                None => None,
-            }
-        };
+        let protocol_deadline = output.deadline;
+        let rejected_change = self.apply_output(log, output, &mut offsets, isr_changes);
         self.update_fully_replicated_offset(&log.partition, offsets.high_watermark, now);
         self.wake_outdated_sessions(log, &offsets);
         if let Some(rejected) = rejected_change {
@@ -430,9 +421,36 @@ impl LeaderReplica {
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
         }
-        let deadline = earlier(output.deadline, self.catch_up_retry.as_ref().map(|retry| retry.due_at));
+        let deadline = earlier(protocol_deadline, self.catch_up_retry.as_ref().map(|retry| retry.due_at));
         let log_at = self.log_slow_commit(&log.partition, &offsets, now);
         earlier(deadline, log_at)
+    }
+
+    /// Adopts the high watermark and queues the ISR change in the protocol's `output`, unless that is a violation.
+    /// Updates the high watermark in `offsets`. Returns the ISR change, if any, that will never be sent to the
+    /// controller: either an invalid one, or an earlier one that the new change replaces.
+    fn apply_output(
+        &mut self,
+        log: &ReplicatedLog,
+        output: LeaderOutput,
+        offsets: &mut LogState,
+        isr_changes: &WorkQueue,
+    ) -> Option<IsrChange> {
+        if let Some(violation) = self.find_violation(&output, offsets) {
+            if self.violation.is_none() {
+                trace::warn!(log.partition, error = &violation, "the replication protocol returned an invalid result");
+            }
+            self.violation = Some(violation);
+            return output.isr_change;
+        }
+        self.violation = None;
+        if self.may_commit() && output.high_watermark > self.high_watermark {
+            self.high_watermark = output.high_watermark;
+            log.partition.replication().update_high_watermark(output.high_watermark);
+            offsets.high_watermark = log.partition.high_watermark();
+        }
+        let change = output.isr_change?;
+        self.replace_isr_change(change, log.id, isr_changes)
     }
 
     /// Logs the replicas that a record has waited for, once per record. Returns the next time at which to call this.
@@ -451,8 +469,9 @@ impl LeaderReplica {
             _ => PendingCommit { offset, log_at: Some(now.after(SLOW_COMMIT)) },
         };
         self.pending_commit = Some(pending);
-        if now < pending.log_at? {
-            return pending.log_at;
+        let log_at = pending.log_at?;
+        if now < log_at {
+            return Some(log_at);
         }
         self.pending_commit = Some(PendingCommit { offset, log_at: None });
         trace::debug!(
@@ -542,14 +561,15 @@ impl LeaderReplica {
     /// Wakes the fetch sessions whose followers lack records or the latest offsets.
     fn wake_outdated_sessions(&self, log: &ReplicatedLog, offsets: &LogState) {
         let announcement = self.announcement(&log.partition, offsets);
-        let required_epoch = self.required_catch_up().map(|point| point.epoch);
+        let required = self.required_catch_up();
         for entry in self.session_entries() {
             if !entry.needs_response(offsets.log_end, announcement) {
                 continue;
             }
             // Records cannot wait. Neither can the catch-up point, because commits wait until the follower has stored
             // it.
-            let is_urgent = entry.changes_position(offsets.log_end) || entry.fetch.caught_up_epoch < required_epoch;
+            let must_catch_up = unreached_point(required, &entry.fetch).is_some();
+            let is_urgent = entry.changes_position(offsets.log_end) || must_catch_up;
             let queue = if is_urgent { &entry.session.changed } else { &entry.session.offset_updates };
             queue.push(log.id);
         }
@@ -569,8 +589,8 @@ impl LeaderReplica {
     ) -> Result<()> {
         let node = session.follower;
         let mut position = fetch.position;
-        let required_epoch = self.required_catch_up().map(|point| point.epoch);
-        if fetch.caught_up_epoch < required_epoch {
+        let must_catch_up = unreached_point(self.required_catch_up(), &fetch).is_some();
+        if must_catch_up {
             // The follower must not count towards a commit yet, so treat none of its records as durable.
             position.durable_offset = Offset::ZERO;
         }
@@ -652,7 +672,7 @@ impl LeaderReplica {
         }
         ReadPriority {
             throttle: self.added_followers.get(&follower).and_then(|throttle| throttle.or(default_throttle)),
-            is_catching_up: self.fetch_offset(follower) < Some(self.high_watermark),
+            is_catching_up: self.fetch_offset(follower).is_none_or(|offset| offset < self.high_watermark),
         }
     }
 
@@ -685,7 +705,7 @@ impl LeaderReplica {
         let response = PartitionResponse {
             summary,
             fully_replicated_offset: self.fully_replicated_offset,
-            required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
+            required: unreached_point(required, &entry.fetch),
             tombstone_horizon: Offset::ZERO,
             records: Bytes::new(),
             producer_snapshot: None,
@@ -734,6 +754,17 @@ impl LeaderReplica {
             tier: LeaderTier::of(partition, offsets),
         }
     }
+}
+
+/// Returns `true` if a replica has caught up in `epoch` or a later one. `latest` is the latest epoch in which it has
+/// caught up, or `None` if it never has.
+fn has_caught_up_in(epoch: LeaderEpoch, latest: Option<LeaderEpoch>) -> bool {
+    latest.is_some_and(|latest| latest >= epoch)
+}
+
+/// Returns the `required` catch-up point, if there is one and the follower that sent `fetch` has yet to reach it.
+fn unreached_point(required: Option<CatchUpPoint>, fetch: &PartitionFetch) -> Option<CatchUpPoint> {
+    required.filter(|point| !has_caught_up_in(point.epoch, fetch.caught_up_epoch))
 }
 
 /// What a fetch session allows in the response for one partition.

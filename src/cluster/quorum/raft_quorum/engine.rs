@@ -140,6 +140,9 @@ impl Engine {
 
     /// Returns `true` if the other member was restored from an old copy of its directory, made when that member was the
     /// only voter. Entries that it has committed on its own since then are not part of this quorum's log.
+    ///
+    /// For example, the other member's latest voter set is at index 1 and lists only that member, while this node's is
+    /// at index 20. If the other's were at index 30, the quorum could really have shrunk to one voter.
     pub(super) fn is_outdated_sole_voter(&self, other: &VoterState) -> bool {
         other.voters.len() == 1 && other.voter_set_index <= self.voter_set_raft_index()
     }
@@ -153,6 +156,7 @@ impl Engine {
     fn voter_set_raft_index(&self) -> u64 {
         match self.voter_set_index {
             Some(offset) => offset.0 + 1,
+            // The snapshot's last entry is at the offset `start_index - 1`, so its Raft index is `start_index`.
             None => self.log().start_index().0,
         }
     }
@@ -181,7 +185,7 @@ impl Engine {
 
     /// Returns `true` on a leader that has committed an entry of its epoch and is not resigning.
     pub(super) fn accepts_proposals(&self) -> bool {
-        self.is_leader() && self.node.raft.commit_to_current_term() && self.node.raft.lead_transferee.is_none()
+        self.is_leader() && self.node.raft.commit_to_current_term() && !self.is_resigning()
     }
 
     /// Returns `true` on a leader that accepts proposals and whose latest voter set is committed.
@@ -191,6 +195,7 @@ impl Engine {
 
     fn is_voter_set_committed(&self) -> bool {
         match self.voter_set_index {
+            // `committed` is a Raft index, and so equals the offset after the last committed entry.
             Some(index) => index.0 < self.node.raft.raft_log.committed,
             // A snapshot contains only committed entries.
             None => true,
@@ -242,14 +247,9 @@ impl Engine {
     /// Advances the timers by one tick. Returns `true` if the leader sent heartbeats. Unless `may_lead` is set, a
     /// timeout starts no election.
     pub(super) fn tick(&mut self, may_lead: bool) -> bool {
-        let was_resigning = self.node.raft.lead_transferee.is_some();
+        let was_resigning = self.is_resigning();
         if self.is_leader() {
-            // On a leader, `election_elapsed` counts towards the check that a majority still responds. Hold that check
-            // back while the followers of a new leader may still be writing its first entry.
-            let is_in_grace_period = self.timer.take_grace_tick();
-            if is_in_grace_period {
-                self.node.raft.election_elapsed = 0;
-            }
+            self.postpone_quorum_check();
         }
         let timeout_ticks = self.timer.timeout_ticks(self.node.raft.state);
         // The `+ 1` is the tick below.
@@ -263,11 +263,25 @@ impl Engine {
         // - The election timeout has expired on a node that must not campaign, such as a learner.
         // - A leadership transfer has failed. The resigning leader must stop leading anyway.
         let may_campaign = may_lead && self.can_campaign();
-        let has_transfer_ended = was_resigning && self.node.raft.lead_transferee.is_none();
+        let has_transfer_ended = was_resigning && !self.is_resigning();
         if (times_out && !may_campaign) || has_transfer_ended {
             self.step_down();
         }
         self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
+    }
+
+    /// Returns `true` while this leader is transferring its leadership to another voter.
+    fn is_resigning(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Holds back a new leader's check that a majority still responds, while its followers may still be writing its
+    /// first entry. On a leader, `election_elapsed` counts the ticks towards that check.
+    fn postpone_quorum_check(&mut self) {
+        let is_in_grace_period = self.timer.take_grace_tick();
+        if is_in_grace_period {
+            self.node.raft.election_elapsed = 0;
+        }
     }
 
     /// Processes a decoded message, unless it contradicts the log in a way that would make the `raft` crate panic.

@@ -3,6 +3,8 @@
 //! `RaftQuorum` forwards its calls to [`Member`]. A member is identified by its node id and the random *directory id*
 //! of its metadata log. Messages also carry a *quorum id*, so that two separately created logs are never mixed.
 //!
+//! Before a new quorum exists, its initial voters learn each other's directory ids. This is called *discovery*.
+//!
 //! Raft assumes that a member never forgets a vote or an entry, but a node can be restored from an old copy of its
 //! directory. To detect that, members ask each other for a [`VoterState`], which describes a log:
 //!
@@ -84,7 +86,8 @@ impl Member {
         let mut vote_guard = VoteGuard::new(context.local.node_id, context.seed, context.election_timeout);
         vote_guard.add_voters(&engine.voter_set().voters);
         let discovery = Discovery::new(context);
-        if context.log.hard_state().quorum_id.is_none() && discovery.is_none() {
+        let is_joining = context.log.hard_state().quorum_id.is_none() && discovery.is_none();
+        if is_joining {
             // A node that joins an existing quorum has a new identity, so it cannot have forgotten any votes.
             vote_guard.end();
         }
@@ -132,7 +135,7 @@ impl Member {
         let ticks = self.take_due_ticks(now);
         self.vote_guard.update(self.engine.log_end(), now);
         for voter in self.vote_guard.due_requests(now, self.heartbeat_interval()) {
-            self.send(voter, &Body::StateRequest { round: self.vote_guard.round() });
+            self.request_state(voter);
         }
         for _ in 0..ticks {
             let may_lead = self.vote_guard.allows_leading(self.engine.log_end());
@@ -144,6 +147,9 @@ impl Member {
     }
 
     /// Returns the number of ticks by which the engine must advance, and moves `last_tick` past them.
+    ///
+    /// Suppose that a leader's next heartbeat is due in 10 ticks. After 4.5 ticks, this returns 4, and the half tick
+    /// counts towards the next call. After a pause of 500 ticks, it returns 10, and the other 490 are dropped.
     fn take_due_ticks(&mut self, now: MonotonicTime) -> u32 {
         let last_tick = self.last_tick.unwrap_or(now);
         let elapsed_ticks = now.since(last_tick).as_nanos() / self.tick_interval.as_nanos();
@@ -199,7 +205,7 @@ impl Member {
         if is_for_other_directory && !matches!(body, Body::DiscoveryRequest(_)) {
             // If this node is the only voter, the sender may know a later voter set, which lacks this directory.
             if self.has_led_alone && self.can_follow(header.quorum_id) {
-                self.send(from, &Body::StateRequest { round: self.vote_guard.round() });
+                self.request_state(from);
             }
             return Ok(());
         }
@@ -268,6 +274,10 @@ impl Member {
     }
 
     /// Decides, on a sole voter, whether its own log or that of a rival is outdated.
+    ///
+    /// Suppose that this node's latest voter set is at index 1. If the rival has committed a different set at index 20,
+    /// this node is an old copy. If this node's set is at index 30 instead, and lacks the rival, the rival has missed
+    /// its removal.
     fn on_rival_state(&mut self, rival: ReplicaKey, state: &VoterState) {
         if self.engine.lacks_voter_change(state) {
             // Only a committed change proves that this node is outdated. An uncommitted one may have been overwritten.
@@ -304,7 +314,7 @@ impl Member {
             matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
         // The only voter must not follow a rival before it knows whose log is outdated. `on_rival_state` decides that.
         if self.has_led_alone && (is_from_candidate || is_from_leader) {
-            self.send(header.from, &Body::StateRequest { round: self.vote_guard.round() });
+            self.request_state(header.from);
             return Ok(());
         }
         self.offered_quorum_id = Some(header.quorum_id);
@@ -532,6 +542,11 @@ impl Member {
             return Some(header.from);
         }
         self.engine.voter_set().members().find(|member| to_raft_id(*member) == raft_id)
+    }
+
+    /// Asks `member` for its [`VoterState`]. The response echoes `round`, which identifies this run of the node.
+    fn request_state(&mut self, member: ReplicaKey) {
+        self.send(member, &Body::StateRequest { round: self.vote_guard.round() });
     }
 
     fn notify_removed(&mut self, former_member: ReplicaKey) {

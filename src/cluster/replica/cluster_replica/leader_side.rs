@@ -57,11 +57,11 @@ impl<'a> LeaderSide<'a> {
     /// Returns the latest partition epoch in which this leader has confirmed that the controller may remove replicas,
     /// either from those that it may elect, or at the end of a reassignment.
     pub(crate) fn removal_confirmed_in(self) -> Option<u32> {
-        self.with_leader(None, |leader, _| Ok(leader.removal_confirmed_in())).ok().flatten()
+        self.with_leader(|leader, _| Ok(leader.removal_confirmed_in())).ok().flatten()
     }
 
     pub(crate) fn take_isr_change(self) -> Option<IsrChange> {
-        self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok().flatten()
+        self.with_leader(|leader, _| Ok(leader.take_isr_change())).ok().flatten()
     }
 
     pub(crate) fn on_isr_outcome(self, change: &IsrChange, outcome: IsrOutcome) {
@@ -87,7 +87,7 @@ impl<'a> LeaderSide<'a> {
 
     /// Waits until every in-sync replica has deleted the records below `offset`. Fails if this one stops leading.
     pub(crate) async fn until_deleted(self, offset: Offset) -> Result<()> {
-        let check = || match self.with_leader(None, |leader, _| Ok(leader.low_watermark(offset))) {
+        let check = || match self.with_leader(|leader, _| Ok(leader.low_watermark(offset))) {
             Ok(low_watermark) if low_watermark < offset => None,
             Ok(_) => Some(Ok(())),
             Err(error) => Some(Err(error)),
@@ -103,9 +103,7 @@ impl<'a> LeaderSide<'a> {
     /// Returns the response to the fetch of `follower`, if there is anything new to send. It has the records if they
     /// are in memory and the response has room for them.
     pub(crate) fn respond(self, follower: NodeId, limits: ResponseLimits) -> Result<Option<Response>> {
-        self.with_leader(None, |leader, log| {
-            Ok(leader.respond(log, follower, limits, self.core.executor.running_time()))
-        })
+        self.with_leader(|leader, log| Ok(leader.respond(log, follower, limits, self.core.executor.running_time())))
     }
 
     /// Appends a client's batch as the leader, and offers it to the followers.
@@ -113,12 +111,13 @@ impl<'a> LeaderSide<'a> {
         self.append_and_offer(|| self.core.partition.append_validated(batch, AppendOrigin::VerifiedClient, expected))
     }
 
-    /// Calls `append`, and polls the replica, which wakes the followers' fetches. If `append` has written a batch, it
-    /// also returns the stored bytes, which are then cached.
+    /// Calls `append`, and then *polls* the replica: updates its high watermark, and wakes the followers' fetches. If
+    /// `append` has written a batch, it also returns the stored bytes, which are then cached.
     fn append_and_offer(
         self,
         append: impl FnOnce() -> Result<(AppendInfo<'a>, Option<Vec<u8>>)>,
     ) -> Result<AppendInfo<'a>> {
+        // This thread polls the replica below, so the append need not wake the replica's task to do that.
         let own_changes = self.core.own_changes();
         let mut result = append();
         drop(own_changes);
@@ -172,6 +171,7 @@ impl<'a> LeaderSide<'a> {
     pub(crate) fn read_for(self, fetch: &PartitionFetch, max_bytes: usize) -> Result<RawFetch> {
         let offset = fetch.position.offset;
         let mut fetched = self.core.partition.read_local_raw(offset, None, fetch.read_options(max_bytes))?;
+        // If the read has found only an offset gap, add an empty batch that moves the follower past the gap.
         fetched.fill_gap(offset..Offset::MAX);
         Ok(fetched)
     }
@@ -184,8 +184,9 @@ impl<'a> LeaderSide<'a> {
         response: PartitionResponse,
     ) -> Result<PartitionResponse> {
         // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the read.
-        let epoch = Some(fetch.leader_epoch);
-        self.with_leader(epoch, |leader, log| Ok(leader.complete_response(&log.partition, follower, response)))
+        let mut state = self.core.state.lock();
+        let (leader, log) = state.leader(Some(fetch.leader_epoch))?;
+        Ok(leader.complete_response(&log.partition, follower, response))
     }
 
     pub(super) fn append_events(
@@ -220,28 +221,28 @@ impl<'a> LeaderSide<'a> {
     }
 
     pub(super) fn check_min_isr(self) -> Result<()> {
-        self.with_leader(None, |leader, log| {
+        self.with_leader(|leader, log| {
             leader.check_not_stranded(&log.partition)?;
             leader.check_min_isr(&log.partition)
         })
     }
 
     pub(super) fn check_offsets_available(self) -> Result<()> {
-        self.with_leader(None, |leader, log| leader.check_offsets_available(&log.partition))
+        self.with_leader(|leader, log| leader.check_offsets_available(&log.partition))
     }
 
     pub(super) fn poll_committed(self, ticket: AppendTicket) -> Option<Result<()>> {
         if let Some(result) = self.core.partition.replication().poll_committed(ticket) {
             return Some(result);
         }
-        match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {
+        match self.with_leader(|leader, log| Ok(leader.commit_error(&log.partition))) {
             Ok(Some(error)) => Some(Err(error)),
             Ok(None) | Err(_) => None,
         }
     }
 
     pub(super) fn leadership_confirmed_at(self, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.with_leader(None, |leader, _| Ok(leader.followed_by_all_at(now))).ok().flatten()
+        self.with_leader(|leader, _| Ok(leader.followed_by_all_at(now))).ok().flatten()
     }
 
     pub(super) fn earliest_follower_start(self) -> Option<(Offset, NodeId)> {
@@ -264,14 +265,10 @@ impl<'a> LeaderSide<'a> {
         Some(slowest.max(self.core.partition.log_state().local_log_start))
     }
 
-    /// Runs `operation` under the lock. Fails like [`ReplicaState::leader`].
-    fn with_leader<T>(
-        self,
-        expected: Option<LeaderEpoch>,
-        operation: impl FnOnce(&mut LeaderReplica, &mut ReplicatedLog) -> Result<T>,
-    ) -> Result<T> {
+    /// Runs `operation` under the lock. Fails unless the replica is a working leader, in any epoch.
+    fn with_leader<T>(self, operation: impl FnOnce(&mut LeaderReplica, &mut ReplicatedLog) -> Result<T>) -> Result<T> {
         let mut state = self.core.state.lock();
-        let (leader, log) = state.leader(expected)?;
+        let (leader, log) = state.leader(None)?;
         operation(leader, log)
     }
 }

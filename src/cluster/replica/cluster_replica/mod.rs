@@ -197,11 +197,13 @@ impl Replica {
         self.cluster().map(ClusterReplica::io).ok_or(Error::Internal { reason: "a standalone replica has no workers" })
     }
 
-    /// Fails if the replica is a stranded leader, or if it hangs and would block the thread of a client's connection.
+    /// Fails if the replica hangs, and would block the thread of a client's connection. Also fails if it is a
+    /// *stranded* leader: one that hears neither from a controller nor from a follower that may have replaced it.
     pub(crate) fn check_serves_kafka_clients(&self) -> Result<()> {
         let Some(replica) = self.cluster() else { return Ok(()) };
         let disk = replica.core.state.lock().latest_assignment().map(|assignment| assignment.disk);
-        if disk == Some(ReplicaDisk::Hung) || !replica.as_leader().successors().is_empty() {
+        let is_stranded = || !replica.as_leader().successors().is_empty();
+        if disk == Some(ReplicaDisk::Hung) || is_stranded() {
             return Err(Error::NotLeader { partition: self.partition().name().clone() });
         }
         Ok(())

@@ -182,6 +182,7 @@ impl ReplicaCore {
     /// Wakes the tasks that wait for this replica, if a poll has changed anything for them.
     fn unlock_and_notify(&self, mut state: MutexGuard<'_, ReplicaState>, now: MonotonicTime) {
         let waiters_must_fail = match &state.role {
+            // Nothing is committed while the replication protocol returns invalid results.
             Role::Leader(leader) => leader.has_violation(),
             Role::Follower(_) => false,
             Role::Inactive | Role::Failed => true,
@@ -196,6 +197,7 @@ impl ReplicaCore {
         }
     }
 
+    /// Fails the replica if its partition is *poisoned*: after an error, it accepts no writes until it is recovered.
     fn fail_if_poisoned(&self, state: &mut ReplicaState, now: MonotonicTime) {
         if !self.partition.health().is_writable()
             && let Some(cause) = self.partition.poison_cause()
@@ -211,10 +213,12 @@ impl ReplicaCore {
     pub(super) fn fail(&self, state: &mut ReplicaState, cause: &Error) {
         if !matches!(state.role, Role::Failed) {
             trace::warn!(self.partition, error = &cause, "taking the replica offline to recover it");
-            // Recovery can vouch for the replica only if it has all committed records now, and if the cause is a mere
-            // lack of file descriptors or memory.
-            let is_trusted = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
-            state.interrupted_at = (is_trusted && cause.is_shortage()).then(|| self.partition.log_end_offset());
+            // Suppose that the replica has all committed records, and fails only because the process lacks file
+            // descriptors or memory. Its files are then undamaged. Remember where the log ends, so that the recovery
+            // can show that nothing was lost.
+            let has_all_committed = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
+            let is_only_interrupted = has_all_committed && cause.is_shortage();
+            state.interrupted_at = is_only_interrupted.then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
             self.wake();
         }

@@ -1,5 +1,7 @@
 //! [`RoleChanger`], which makes a replica lead or follow as the metadata says.
 //!
+//! An [`Assignment`] is what the metadata says about one replica, such as its partition's leader, leader epoch and ISR.
+//!
 //! A change within the current role and leader epoch is applied at once. Any other change needs the disk, so it has two
 //! steps: [`RoleChanger::start_role_change`] stores it, and a job then calls [`RoleChanger::finish_role_change`].
 //!
@@ -55,7 +57,10 @@ impl RoleChanger<'_> {
     /// Applies a change within the current role and epoch, and keeps any other as pending. Never waits for the disk.
     pub(crate) fn start_role_change(self, change: RoleChange) -> RoleChangeOutcome {
         let mut state = self.core.state.lock();
-        if state.pending_change.is_some() || !state.has_role_for(&change.assignment) {
+        // While a change is pending, even a change within the current role must replace it. The older change would
+        // otherwise be applied last.
+        let can_apply_now = state.pending_change.is_none() && state.has_role_for(&change.assignment);
+        if !can_apply_now {
             // The pending change may wait behind a disk operation that hangs. Apply the condition of the disk now, so
             // that the replica can ask to leave the ISR meanwhile.
             state.log.writes.set_assignment(&change.assignment);

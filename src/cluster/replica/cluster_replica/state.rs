@@ -1,4 +1,6 @@
 //! [`ReplicaState`], a replica's role and the metadata on which it is based.
+//!
+//! An [`Assignment`] is what the metadata says about one replica, such as its partition's leader, leader epoch and ISR.
 
 use std::sync::Arc;
 
@@ -210,6 +212,10 @@ impl ReplicaState {
 
     /// Returns the claim that the replica needs before it may lead with `assignment`. There is none unless this cluster
     /// uploads the partition, and the partition has had an unclean election or an acknowledged loss.
+    ///
+    /// Suppose that earlier leaders uploaded the offsets below 100, and an unclean election chooses a replica that ends
+    /// at 80. It must not write other records at 80..100. The *claim* fences the earlier leaders in the object store,
+    /// and makes the log continue the uploaded records.
     pub(super) fn required_claim(&self, assignment: &Assignment) -> Option<TierClaim> {
         let claim = TierClaim {
             tier: assignment.owned_tier?,
@@ -266,16 +272,18 @@ impl ReplicaState {
             return;
         }
         let Some(Assignment { node_id, state: metadata, .. }) = self.latest_assignment() else { return };
-        let is_awaited = match &self.role {
+        let may_delay_commits = match &self.role {
             Role::Failed => false,
-            // The role belongs to an earlier leader epoch, in which nothing is committed any more.
+            // The role belongs to an earlier leader epoch, in which nothing is committed any more. Only the ISR of the
+            // pending change matters.
             _ if self.pending_change.is_some() => metadata.isr.contains(node_id),
             Role::Leader(_) => true,
+            // The leader may also wait for a follower that has offered to join the ISR.
             Role::Follower(follower) => metadata.isr.contains(node_id) || follower.may_be_awaited(),
             Role::Inactive => false,
         };
         let partition_epoch = Some(metadata.partition_epoch);
-        if is_awaited && self.reported_unwritable_in != partition_epoch {
+        if may_delay_commits && self.reported_unwritable_in != partition_epoch {
             self.reported_unwritable_in = partition_epoch;
             controller.unwritable.push(self.log.id);
         }
