@@ -213,16 +213,20 @@ impl PausedLog {
 
     /// Advances the clock until the sender of `finished` is dropped, or the upload's timeout has passed.
     ///
-    /// The clock moves by 1 ms for every 100 ms of real time, so [`PAUSED_UPLOAD_TIMEOUT`] takes
-    /// [`store::UPLOAD_TIMEOUT`]. While the log reports an error of the store, the clock runs at the normal speed, so
-    /// the upload gives up after a few retries.
+    /// The paused clock must advance by less than a second in all, or retention would run, but an upload may need much
+    /// longer. The clock therefore normally moves by only 1 ms for every 100 ms of real time. The 600 ms of
+    /// [`PAUSED_UPLOAD_TIMEOUT`] then last for the real minute of [`store::UPLOAD_TIMEOUT`].
+    ///
+    /// While the log reports an error of the store, the clock runs at the real speed, so the upload gives up after a
+    /// few retries.
     fn advance_clock_until(&self, finished: &mpsc::Receiver<()>) {
-        let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
+        let real_step = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
+        let slow_step = PAUSED_UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
         let mut elapsed = Duration::ZERO;
         while elapsed <= PAUSED_UPLOAD_TIMEOUT {
-            let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(interval) else { return };
+            let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(real_step) else { return };
             let is_failing = self.log.background_errors().iter().any(|error| matches!(error, Error::Tier { .. }));
-            let step = if is_failing { interval } else { PAUSED_UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS };
+            let step = if is_failing { real_step } else { slow_step };
             self.clock.advance(step);
             elapsed += step;
         }

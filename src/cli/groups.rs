@@ -212,20 +212,7 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -> Result<ExitCode> {
     let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let selector = arguments.topic.as_ref();
-    // A new group has no committed offsets, so only --topic can select its partitions. With --running, the user expects
-    // the group to exist, so an unknown name is a typing error.
-    let may_create = selector.is_some() && !arguments.running;
-    let committed: BTreeMap<_, _> = match log.describe_group(group) {
-        Ok(found) => {
-            check_movable(log, &found, arguments.running)?;
-            found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect()
-        }
-        Err(error) if may_create && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
-            note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
-            BTreeMap::new()
-        }
-        Err(error) => return Err(error),
-    };
+    let committed = offsets_before_reset(log, arguments, group)?;
     let partitions = match selector {
         Some(selector) => log.select(selector)?,
         None if target.is_numeric() => committed.keys().cloned().collect(),
@@ -259,6 +246,28 @@ fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -
         note_dry_run();
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the committed offsets of `group`, and fails if the group cannot be reset.
+fn offsets_before_reset(
+    log: &mut dyn Backend,
+    arguments: &Arguments,
+    group: &str,
+) -> Result<BTreeMap<TopicPartition, Offset>> {
+    // A new group has no committed offsets, so only --topic can select its partitions. With --running, the user expects
+    // the group to exist, so an unknown name is a typing error.
+    let may_create = arguments.topic.is_some() && !arguments.running;
+    match log.describe_group(group) {
+        Ok(found) => {
+            check_movable(log, &found, arguments.running)?;
+            Ok(found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect())
+        }
+        Err(error) if may_create && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
+            note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
+            Ok(BTreeMap::new())
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Fails if the members of `group` would keep the log from resetting it.

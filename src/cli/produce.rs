@@ -13,7 +13,7 @@ use crate::arguments::selection::Selector;
 use crate::arguments::settings;
 use crate::arguments::text::{Decoded, line_content, parse_name};
 use crate::backend::outcome::{Failure, Line, Outcome};
-use crate::backend::{Access, Location, Topic};
+use crate::backend::{Access, Location, Topic, Writer};
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
 use crate::output::{Output, plural};
@@ -89,6 +89,35 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let interrupt = Interrupt::register()?;
     let mut writer = log.writer(&topic.name)?;
     let input = read_in_background(arguments.raw)?;
+    let mut outcome = send_input(arguments, &topic, &input, &mut *writer, &interrupt);
+    let finished = writer.finish(&interrupt, &mut outcome);
+
+    let topic = &topic.name;
+    out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
+    out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
+    if let Some(Failure { line, error }) = outcome.first_failure {
+        // Lines are sent without waiting for earlier ones, so some lines after the failed one may have succeeded.
+        // If 7 records came before the failed line, and 9 were acknowledged, 2 of them came after it.
+        let later_count = outcome.acknowledged - line.earlier_records;
+        let later = match later_count {
+            0 => String::new(),
+            count => format!("; {} after it succeeded", plural(count, "line")),
+        };
+        return Err(format!("line {}: {error}{later}", line.number).into());
+    }
+    finished?;
+    if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
+}
+
+/// Passes the lines of `input` to `writer`, until the input ends, a line fails, or the process is interrupted. Returns
+/// the results that are known by then.
+fn send_input(
+    arguments: &Arguments,
+    topic: &Topic,
+    input: &Receiver<Result<Vec<u8>>>,
+    writer: &mut dyn Writer,
+    interrupt: &Interrupt,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let mut line = Line { number: 1, earlier_records: 0 };
     let mut wait = interrupt::CHECK_INTERVAL;
@@ -99,22 +128,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         match received {
             Ok(Ok(lines)) => {
                 for bytes in lines.split(|byte| *byte == b'\n') {
-                    match prepare(arguments, &topic, bytes) {
-                        Ok(Some(record)) => {
-                            writer.send(line, record, &mut outcome);
-                            line.earlier_records += 1;
-                        }
-                        Ok(None) => {}
-                        Err(error) => outcome.fail(line, &*error),
-                    }
-                    line.number += 1;
+                    send_line(prepare(arguments, topic, bytes), &mut line, writer, &mut outcome);
                     if should_stop(&outcome) {
                         break;
                     }
                 }
             }
-            Ok(Err(error)) => outcome.fail(line, &*error),
+            Ok(Err(read_error)) => outcome.fail(line, &*read_error),
             Err(RecvTimeoutError::Timeout) => {}
+            // The input has ended.
             Err(RecvTimeoutError::Disconnected) => break,
         }
         writer.poll(is_idle, &mut outcome);
@@ -122,19 +144,21 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         // that the input is idle, and sends its records instead of waiting for a full request.
         wait = if is_idle { interrupt::CHECK_INTERVAL } else { Duration::ZERO };
     }
-    let finished = writer.finish(&interrupt, &mut outcome);
+    outcome
+}
 
-    let topic = &topic.name;
-    out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
-    out.json(&json!({"topic": topic, "records": outcome.acknowledged}))?;
-    if let Some(Failure { line, error }) = outcome.first_failure {
-        // Lines are sent without waiting for earlier ones, so some lines after the failed one may have succeeded.
-        let later = outcome.acknowledged - line.earlier_records;
-        let later = if later > 0 { format!("; {} after it succeeded", plural(later, "line")) } else { String::new() };
-        return Err(format!("line {}: {error}{later}", line.number).into());
+/// Sends the record of `line`, or notes why the line is invalid. Then advances `line`.
+fn send_line(record: Result<Option<InputRecord>>, line: &mut Line, writer: &mut dyn Writer, outcome: &mut Outcome) {
+    match record {
+        Ok(Some(record)) => {
+            writer.send(*line, record, outcome);
+            line.earlier_records += 1;
+        }
+        // A blank line.
+        Ok(None) => {}
+        Err(error) => outcome.fail(*line, &*error),
     }
-    finished?;
-    if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
+    line.number += 1;
 }
 
 /// Reads stdin on another thread, because a blocked read cannot be interrupted.

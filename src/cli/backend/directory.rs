@@ -103,6 +103,7 @@ impl Backend for Directory<'_> {
     fn staleness(&self) -> Result<Duration> {
         let log = self.log()?;
         let freshness = log.freshness()?;
+        // A cluster's node has only its own replicas and its stored high watermarks, even while it is running.
         let is_current = freshness.state == DirectoryState::Running && !log.is_cluster_node();
         Ok(if is_current { Duration::ZERO } else { time_since(freshness.as_of) })
     }
@@ -197,6 +198,7 @@ impl Backend for Directory<'_> {
     }
 
     fn check_settings(&mut self, _topic: &str, _settings: &Settings) -> Result<()> {
+        // Only a server has limits of its own on the settings.
         Ok(())
     }
 
@@ -289,11 +291,11 @@ fn note_age(log: &ReadOnlyLog, access: Access) -> Result<()> {
     if !is_node && access == Access::ReadRecords {
         return Ok(());
     }
+    if !is_node && freshness.state == DirectoryState::Running {
+        note("note: the log is running, so this answer is current");
+        return Ok(());
+    }
     let state = match freshness.state {
-        DirectoryState::Running if !is_node => {
-            note("note: the log is running, so this answer is current");
-            return Ok(());
-        }
         DirectoryState::Running => "is running",
         DirectoryState::Closed => "is closed",
         _ => "has crashed, or runs where this command cannot see it",

@@ -183,8 +183,9 @@ pub(crate) trait Backend {
         Ok(vec![partition])
     }
 
-    /// Returns the offset that `position` refers to. An explicit offset may be outside the log, unless it looks like a
-    /// time without its `@`.
+    /// Returns the offset that `position` refers to. An explicit offset may be outside the log, with one exception. A
+    /// number such as 1700000000000 is probably a time whose `@` was forgotten, so it is refused if it is beyond the
+    /// end.
     fn resolve(&mut self, partition: &TopicPartition, position: Position) -> Result<Offset> {
         match position {
             Position::Earliest => Ok(self.status(partition)?.log_start_offset),
@@ -201,17 +202,19 @@ pub(crate) trait Backend {
     /// Like [`Self::resolve`], for a change that deletes or skips the records before `position`. Refuses a position
     /// beyond the end, because such a typing error would delete or skip every record.
     fn resolve_for_change(&mut self, partition: &TopicPartition, position: Position) -> Result<Offset> {
-        /// The time can come from the clock of another machine.
+        /// A time may be this far ahead of this machine's clock, because it can come from another machine.
         const CLOCK_TOLERANCE_MILLIS: i64 = 60_000;
 
         let status = self.status(partition)?;
         let offset = self.resolve(partition, position)?;
-        let passes_all_records = offset >= status.last_stable_offset && offset > status.log_start_offset;
+        let affects_any_record = offset > status.log_start_offset;
+        let affects_all_records = affects_any_record && offset >= status.last_stable_offset;
+        let is_in_future = |time: Timestamp| time.0 > SystemClock.wall().0 + CLOCK_TOLERANCE_MILLIS;
         match position {
             Position::Offset(_) if offset > status.high_watermark => {
                 Err(beyond_end(offset, partition, status.high_watermark).into())
             }
-            Position::Time(time) if passes_all_records && time.0 > SystemClock.wall().0 + CLOCK_TOLERANCE_MILLIS => {
+            Position::Time(time) if affects_all_records && is_in_future(time) => {
                 let time = format_time(time);
                 Err(format!(
                     "{time} is in the future, and after all records of {partition}; check its year, zone and unit"

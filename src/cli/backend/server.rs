@@ -140,9 +140,11 @@ impl Backend for Server<'_> {
 
     fn create_topic(&mut self, name: &str, partitions: Option<u32>, settings: &Settings) -> Result<(TopicId, u32)> {
         let config = settings.apply(TopicConfig::new())?;
+        // The count of partitions can also be given as a setting, which then takes precedence over the argument.
         let sets_partitions = settings.pairs().iter().any(|(key, _)| *key == PARTITIONS_KEY);
         let partitions = if sets_partitions { Some(config.get_partitions()) } else { partitions };
-        let (replicas, settings) = (config.get_replication_factor(), without_counts(settings));
+        let replicas = config.get_replication_factor();
+        let settings = without_counts(settings);
         self.session.change(|client| client.create_topic(name, partitions, replicas, &settings))?;
         let topic = self.topic(name).map_err(|error| format!("created the topic, but cannot describe it: {error}"))?;
         Ok((topic.id, topic.partition_count))
@@ -225,9 +227,12 @@ fn details_of(info: &PartitionInfo) -> Details {
         appended_bytes: info.appended_bytes,
         leader_epoch: info.leader_epoch,
     };
-    let tier = info.local_log_start_offset.zip(info.tiered_offset).map(|(local_log_start_offset, tiered_offset)| {
-        Tier { local_log_start_offset, tiered_offset, size_bytes: info.remote_bytes }
-    });
+    let tier = match (info.local_log_start_offset, info.tiered_offset) {
+        (Some(local_log_start_offset), Some(tiered_offset)) => {
+            Some(Tier { local_log_start_offset, tiered_offset, size_bytes: info.remote_bytes })
+        }
+        _ => None,
+    };
     // A running log reports missing segments as an error of the partition.
     Details { status, tier, has_all_segments: true }
 }

@@ -59,14 +59,14 @@ impl ConnectionArguments {
     }
 
     fn connect_to(&self, address: &Address) -> Result<Connection<'_>> {
-        let session = self.tls.session(&address.host)?;
+        let tls_session = self.tls.session(&address.host)?;
         let socket = open_socket(address, self.timeout)
             .map_err(|error| format!("cannot connect to {address}: {error}; start that node, or check --server"))?;
-        let is_private = session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
+        let is_private = tls_session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
         if self.user.is_some() && !is_private && !self.insecure {
             return Err(format!("the login would reach {address} unencrypted; add --tls-ca, or --insecure").into());
         }
-        let stream: Box<dyn Stream> = match session {
+        let stream: Box<dyn Stream> = match tls_session {
             Some(session) => Box::new(rustls::StreamOwned::new(session, socket.try_clone()?)),
             None => Box::new(socket.try_clone()?),
         };
@@ -187,7 +187,8 @@ pub(crate) struct Connection<'a> {
     /// The socket of `client`, for changing its timeout.
     socket: TcpStream,
     client: Client,
-    /// Set before the first request without `--user`. A server that requires a login disconnects on that request.
+    /// Whether a missing `--user` could explain a disconnection. A server that requires a login disconnects on the
+    /// first request, so this is set only until that request has ended.
     may_need_login: bool,
 }
 
@@ -244,6 +245,8 @@ impl Connection<'_> {
         request: impl FnOnce(&mut Client) -> Result<T, AdminError>,
     ) -> Result<T, AdminError> {
         let result = request(&mut self.client);
+        // Even a rejection shows that the server responds without a login. After another error, keep the flag, because
+        // the caller has yet to call `explain`.
         if matches!(result, Ok(_) | Err(AdminError::Rejected { .. })) {
             self.may_need_login = false;
         }

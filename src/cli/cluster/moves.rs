@@ -50,6 +50,7 @@ pub(super) fn run(
     out: Output,
 ) -> Result<ExitCode> {
     let status = connection.status()?;
+    // Fails if the server is standalone.
     topology::cluster(&status)?;
     let mut plan = connection.call(|client| match goal {
         Goal::Rebalance => client.plan_rebalance(),
@@ -116,6 +117,7 @@ fn wait(connection: &mut Connection<'_>, out: Output) -> Result<()> {
 
 fn print_progress(moves: &[ReassignmentProgress], out: Output) -> Result<()> {
     let partitions = plural(moves.len(), "partition");
+    // The total is unknown if the remaining size of any move is unknown.
     let bytes: Option<u64> = moves.iter().map(|progress| progress.remaining_bytes).sum();
     match bytes {
         Some(bytes) => out.text(format_args!("moving {partitions}, with {} left to copy", ByteSize(bytes)))?,

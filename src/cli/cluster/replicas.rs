@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use taffrail::wire::ReplicaStatus;
+use taffrail::wire::{ReplicaStatus, ServerStatus};
 use taffrail::{NodeId, Offset, TopicPartition};
 
 use super::connection::{Connection, PermissionDenied};
@@ -49,7 +49,7 @@ pub(super) struct AcknowledgeArguments {
 
 pub(super) fn verify(connection: Connection<'_>, arguments: &VerifyArguments, out: Output) -> Result<ExitCode> {
     for_each_replica(connection, arguments.partitions.as_ref(), arguments.node, |connection, replica| {
-        // Unlike the next request, this one times out if the node has stopped responding.
+        // The verification has no timeout, so first check that the node responds, with a request that has one.
         replica.status(connection)?;
         let found = connection.call_without_timeout(|client| client.verify_replica(replica.node, replica.name))?;
         match replica.wait_for_repair(connection)? {
@@ -111,18 +111,8 @@ fn for_each_replica(
     mut action: impl FnMut(&mut Connection<'_>, Replica<'_>) -> Result<()>,
 ) -> Result<ExitCode> {
     let status = connection.status()?;
-    let mut by_node: BTreeMap<NodeId, Vec<&TopicPartition>> = BTreeMap::new();
-    for (name, state) in topology::select(&status, selector)? {
-        for &node in &state.replicas {
-            by_node.entry(node).or_default().push(name);
-        }
-    }
-    if let Some(only_node) = only_node {
-        by_node.retain(|node, _| *node == only_node);
-        if by_node.is_empty() {
-            return Err(format!("node {only_node} has no replica of the selected partitions; check --node").into());
-        }
-    }
+    let by_node = select_replicas(&status, selector, only_node)?;
+
     let mut is_success = true;
     for (node, names) in by_node {
         let mut reusable = None;
@@ -139,7 +129,7 @@ fn for_each_replica(
                     break;
                 }
             };
-            // An error can leave the connection unusable.
+            // Reuse the connection only after a success, because an error can leave it unusable.
             match action(&mut node_connection, Replica { node, name }) {
                 Ok(()) => reusable = Some(node_connection),
                 Err(error) if error.is::<PermissionDenied>() => return Err(error),
@@ -151,6 +141,27 @@ fn for_each_replica(
         }
     }
     Ok(exit_code(is_success))
+}
+
+/// Returns the selected partitions of which each node has a replica.
+fn select_replicas<'a>(
+    status: &'a ServerStatus,
+    selector: Option<&Selector>,
+    only_node: Option<NodeId>,
+) -> Result<BTreeMap<NodeId, Vec<&'a TopicPartition>>> {
+    let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, state) in topology::select(status, selector)? {
+        for &node in &state.replicas {
+            by_node.entry(node).or_default().push(name);
+        }
+    }
+    if let Some(only_node) = only_node {
+        by_node.retain(|node, _| *node == only_node);
+        if by_node.is_empty() {
+            return Err(format!("node {only_node} has no replica of the selected partitions; check --node").into());
+        }
+    }
+    Ok(by_node)
 }
 
 enum RepairOutcome {

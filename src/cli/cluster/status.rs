@@ -45,7 +45,8 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
     let mut partitions = Vec::new();
     for (name, state) in selected {
         let problem = partition_problem(cluster, &corrupt, name);
-        if problem.is_some() || arguments.partitions.is_some() {
+        let was_requested = arguments.partitions.is_some();
+        if was_requested || problem.is_some() {
             partitions.push(partition_row(name, state, problem));
         }
     }
@@ -75,21 +76,32 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         }
         out.json(&report)?;
     } else {
-        for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
-            out.rows(rows)?;
-            out.text("")?;
-        }
-        for line in &advice {
-            out.text(format_args!("advice: {line}"))?;
-        }
-        for problem in &problems {
-            out.text(format_args!("problem: {problem}"))?;
-        }
-        if problems.is_empty() {
-            out.text(format_args!("no problems found in {}", plural(partition_count, "partition")))?;
-        }
+        print_text(&sections, &advice, &problems, partition_count, out)?;
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+fn print_text(
+    sections: &[(&str, Vec<Row>)],
+    advice: &[String],
+    problems: &[String],
+    partition_count: usize,
+    out: Output,
+) -> Result<()> {
+    for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
+        out.rows(rows)?;
+        out.text("")?;
+    }
+    for line in advice {
+        out.text(format_args!("advice: {line}"))?;
+    }
+    for problem in problems {
+        out.text(format_args!("problem: {problem}"))?;
+    }
+    if problems.is_empty() {
+        out.text(format_args!("no problems found in {}", plural(partition_count, "partition")))?;
+    }
+    Ok(())
 }
 
 /// Returns `status` and those of the other nodes. Each node knows only about its own replicas.
@@ -168,6 +180,7 @@ fn problems(cluster: &ClusterDescription, unreachable: &[NodeId]) -> Vec<String>
             awaiting.join(", ")
         ));
     }
+    // The restored topics were reported above, so do not count their partitions again.
     let out_of_sync = cluster.under_replicated.iter().filter(|partition| !awaiting.contains(&partition.topic));
     for (count, description) in [
         (cluster.offline.len(), "without a leader; see \"Offline partitions\" in the runbook"),

@@ -114,10 +114,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     // printed, so warn about them, unless -n or --until has limited the output anyway.
     let mut unconfirmed = BTreeMap::new();
     for (name, end) in ends {
-        let invisible = print_to_end(log, &name, end, &mut printer)?;
+        let unconfirmed_offsets = print_to_end(log, &name, end, &mut printer)?;
         let wants_all_records = printer.remaining > 0 && arguments.until.is_none();
-        if log.has_outdated_high_watermarks() && wants_all_records && !invisible.is_empty() {
-            unconfirmed.insert(name, invisible);
+        if log.has_outdated_high_watermarks() && wants_all_records && !unconfirmed_offsets.is_empty() {
+            unconfirmed.insert(name, unconfirmed_offsets);
         }
     }
     directory::warn_of_unconfirmed(&unconfirmed);
@@ -195,7 +195,9 @@ fn print_to_end(
             has_skipped_offsets = false;
         }
         if progress == Progress::Unchanged || position >= end {
-            return Ok(position.max(status.high_watermark)..status.log_end_offset);
+            // The reads can have passed the high watermark in `status`, because it may have advanced since.
+            let first_unconfirmed = position.max(status.high_watermark);
+            return Ok(first_unconfirmed..status.log_end_offset);
         }
     }
 }
@@ -209,12 +211,14 @@ fn follow(log: &mut dyn Backend, mut partitions: Ends, printer: &mut Printer<'_>
         while printer.remaining > 0 && Instant::now() < refresh_at {
             let mut is_idle = true;
             for partition in partitions_to_read(log, &topics, &partitions, printer.filter.isolation)? {
-                is_idle &= printer.print_next(log, &partition, None)? == Progress::Unchanged;
+                let progress = printer.print_next(log, &partition, None)?;
+                is_idle &= progress == Progress::Unchanged;
             }
             if is_idle {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+        // A partition that was created after the command started has only new records, so `--from` does not apply.
         add_partitions(log, arguments, Position::Earliest, &mut partitions)?;
     }
     Ok(())
@@ -283,6 +287,7 @@ impl Printer<'_> {
         if log.position(partition) == position {
             return Ok(Progress::Unchanged);
         }
+        // If a read advances from offset 10 to 20, and its batches have only 7 records, 3 records were removed.
         let start = position.unwrap_or(fetched.log_start_offset());
         let stored_records: u64 = fetched.batches().iter().map(|batch| u64::from(batch.header().record_count())).sum();
         let has_all_offsets = start.0 + stored_records >= fetched.next_offset().0;

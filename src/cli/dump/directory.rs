@@ -139,11 +139,12 @@ impl PartitionFiles {
             unknown_files: Vec::new(),
         };
         for name in file_names {
+            // A running log may have deleted the file since it was listed. That is not an error.
             let added = files.add_file(&name);
             unless_deleted(added, &files.path.join(&name))?;
         }
         files.read_checkpoints()?;
-        files.is_clean = files.is_clean();
+        files.is_clean = files.has_clean_shutdown_file();
         Ok(files)
     }
 
@@ -189,7 +190,7 @@ impl PartitionFiles {
 
     /// Returns whether the clean-shutdown file exists. An unmanaged partition, which has its own lock file, ignores a
     /// clean-shutdown file in the parent directory.
-    fn is_clean(&self) -> bool {
+    fn has_clean_shutdown_file(&self) -> bool {
         let is_unmanaged = self.path.join(".lock").exists();
         self.path.join(CLEAN_SHUTDOWN_FILE).exists()
             || (!is_unmanaged && self.path_in_parent(CLEAN_SHUTDOWN_FILE).exists())
@@ -273,7 +274,8 @@ fn parse_offset_entry(fields: &[&str]) -> Option<(String, Offset)> {
     Some((format!("{topic}-{partition}"), offset))
 }
 
-/// Parses a producer snapshot: version, CRC-32C, entry count, then 46 bytes per producer.
+/// Parses a producer snapshot. It has a version (2 bytes), the CRC-32C of everything that follows the CRC (4 bytes),
+/// the number of producers (4 bytes), and then 46 bytes per producer.
 fn parse_snapshot(bytes: &[u8]) -> Option<Vec<ProducerEntry>> {
     let header = bytes.first_chunk::<10>()?;
     let version = i16::from_be_bytes(field(header, 0));

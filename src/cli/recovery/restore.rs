@@ -108,10 +108,11 @@ fn read_backup_report(dir: &Path) -> Result<BackupReport> {
         Err(error @ Error::InvalidLogDir { reason: LogDirProblem::PendingBackup, .. }) => Err(error),
         Err(error) => return Err(error.into()),
     };
-    if report.is_err() {
+    let Ok(report) = report else {
         note("warning: cannot tell whether this backup is partial, because it is unfinished or corrupt");
-    }
-    Ok(report.ok().flatten().unwrap_or_default())
+        return Ok(BackupReport::default());
+    };
+    Ok(report.unwrap_or_default())
 }
 
 fn restore_from_store(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -176,7 +177,8 @@ fn restore_to(dir: &Path, mode: RestoreMode, arguments: &Arguments) -> Result<(V
     Ok((topics, report))
 }
 
-/// Returns the offsets of a partition that are in none of the unreadable objects.
+/// Returns the offsets of a partition that are in none of the unreadable objects. If the partition has 0..100, and an
+/// unreadable object has 40..60, the result is 0..40 and 60..100.
 fn readable_offsets(restored: &RestoredPartition, report: &RestoreReport) -> Vec<Range<Offset>> {
     let mut readable = vec![restored.offsets.clone()];
     let objects = report.unreadable_objects.iter().filter(|object| object.partition == restored.partition);
@@ -194,10 +196,10 @@ fn readable_offsets(restored: &RestoredPartition, report: &RestoreReport) -> Vec
 }
 
 fn print_report(topics: &[String], report: &RestoreReport, is_dry_run: bool, out: Output) -> Result<()> {
-    let (restore, lower) = if is_dry_run { ("would restore", "would move") } else { ("restored", "moved") };
+    let (restored_verb, moved_verb) = if is_dry_run { ("would restore", "would move") } else { ("restored", "moved") };
     for restored in &report.partitions {
         for Range { start, end } in readable_offsets(restored, report) {
-            out.text(format_args!("{restore}: offsets {start}..{end} of {}", restored.partition))?;
+            out.text(format_args!("{restored_verb}: offsets {start}..{end} of {}", restored.partition))?;
         }
     }
     for topic in &report.untiered_topics {
@@ -210,7 +212,9 @@ fn print_report(topics: &[String], report: &RestoreReport, is_dry_run: bool, out
         out.text(format_args!("warning: uploads were stuck, so groups may skip input whose output was not restored"))?;
     }
     for LoweredOffset { group, partition, committed, lowered, .. } in &report.lowered_offsets {
-        out.text(format_args!("{lower} group {group:?} back from offset {committed} to {lowered} of {partition}"))?;
+        out.text(format_args!(
+            "{moved_verb} group {group:?} back from offset {committed} to {lowered} of {partition}"
+        ))?;
     }
     let offsets = report.partitions.iter().map(|found| (found.partition.clone(), found.offsets.clone())).collect();
     out.json(&json!({

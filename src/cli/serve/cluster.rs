@@ -198,23 +198,20 @@ fn check_standalone_log(dir: &Path) -> Result<()> {
 fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interrupt: &Interrupt) -> Result<()> {
     let mut noted_at = Instant::now();
     while !interrupt.is_requested() {
-        match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
+        let condition = match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
-            Err(Error::TimedOut { reason: TimeoutReason::Wait { .. }, .. })
-                if has_joined_existing_cluster(log, node_count)? =>
-            {
-                break;
-            }
-            Err(Error::TimedOut { reason: TimeoutReason::Wait { condition, .. }, .. }) => {
-                if noted_at.elapsed() >= NOTE_INTERVAL {
-                    tracing::warn!("waiting for {condition}");
-                    for line in transport.status().to_string().lines() {
-                        tracing::warn!("{line}");
-                    }
-                    noted_at = Instant::now();
-                }
-            }
+            Err(Error::TimedOut { reason: TimeoutReason::Wait { condition, .. }, .. }) => condition,
             Err(error) => return Err(error.into()),
+        };
+        if has_joined_existing_cluster(log, node_count)? {
+            break;
+        }
+        if noted_at.elapsed() >= NOTE_INTERVAL {
+            tracing::warn!("waiting for {condition}");
+            for line in transport.status().to_string().lines() {
+                tracing::warn!("{line}");
+            }
+            noted_at = Instant::now();
         }
     }
     Ok(())
@@ -226,7 +223,8 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
 /// existing cluster instead, it can become a leader, so it must serve clients even while some peers are down.
 fn has_joined_existing_cluster(log: &Log, node_count: usize) -> Result<bool> {
     let cluster = log.cluster()?;
-    if cluster.wait_for_nodes(1, Duration::ZERO).is_err() {
+    let has_joined = cluster.wait_for_nodes(1, Duration::ZERO).is_ok();
+    if !has_joined {
         return Ok(false);
     }
     let has_topics = !log.list_topics()?.is_empty() || !log.list_internal_topics()?.is_empty();

@@ -26,7 +26,8 @@ pub(super) struct Permissions {
 }
 
 impl Permissions {
-    /// Warns about each user with grants who is not in `users`. This is not an error, because users can be created later.
+    /// Warns about each user with grants who is not in `users`. This is not an error, because users can be created
+    /// later.
     pub(super) fn warn_about_unknown_grantees(&self, users: &Users) {
         let Some(grants) = &self.grants else { return };
         for user in grants.read().0.keys() {
@@ -118,8 +119,10 @@ impl Grant {
     }
 }
 
-/// Parses `RIGHTS KIND NAME USER`. The user comes last, because the subject of a certificate can have spaces.
+/// Parses `RIGHTS KIND NAME USER`, such as `read,write topic orders-* ann`. The user comes last, because the subject of
+/// a certificate can have spaces.
 fn parse_line(line: &str) -> Result<(String, Grant)> {
+    // Every right includes these two operations.
     let mut operations = vec![Operation::Describe, Operation::DescribeConfigs];
     let (mut word, mut rest) = split_keyword(line)?;
     if parse_right(word).is_none() {
@@ -181,8 +184,9 @@ pub(super) fn parse_user(text: &str) -> Result<String> {
         Some((prefix, user)) if prefix.eq_ignore_ascii_case("User") => user.trim_start(),
         _ => text.trim(),
     };
+    // The user of a client certificate is its subject, such as `CN=ann,O=Example`.
     let is_subject = user.contains('=');
-    // A subject escapes the separators within its values.
+    // Within a subject's values, a backslash makes a comma or a semicolon an ordinary character. Ignore those.
     let unescaped = user.replace(r"\,", "").replace(r"\;", "");
     let problem = if user.is_empty() {
         "the name of the user is missing"

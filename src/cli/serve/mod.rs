@@ -139,10 +139,10 @@ impl Arguments {
         if defaults.get_remote_storage() && !self.tiering.store.is_given() {
             return Err("new topics need remote storage; add --store URL".into());
         }
-        let required_replicas = defaults.get_replication_factor().max(defaults.get_min_insync_replicas());
-        if let Some(count) = required_replicas
-            && self.cluster.known_node_count().is_some_and(|nodes| count as usize > nodes)
-        {
+        // A setting that is not given requires nothing.
+        let replication_factor = defaults.get_replication_factor().unwrap_or(0);
+        let count = replication_factor.max(defaults.get_min_insync_replicas().unwrap_or(0));
+        if self.cluster.known_node_count().is_some_and(|nodes| count as usize > nodes) {
             return Err(format!("new topics need {count} replicas; list at least that many nodes in --peers").into());
         }
         Ok(defaults)
@@ -191,7 +191,9 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let groups = arguments.group_config()?;
     let mut reloader = reload::Reloader::register()?;
     let tls_files = security.tls_files();
-    let (tls, validities) = tls_files.as_ref().map(TlsFiles::load).transpose()?.unzip();
+    let loaded_tls = tls_files.as_ref().map(TlsFiles::load).transpose()?;
+    // `validities` has the periods in which the certificates are valid.
+    let (tls, validities) = loaded_tls.unzip();
     let users = security.users()?;
     let permissions = security.permissions(&mut reloader)?;
     let cannot_listen = |error| format!("cannot listen on {listen}: {error}; choose another address with --listen");

@@ -17,8 +17,8 @@ use crate::output::{Output, note_dry_run, plural, time_since};
 
 /// Change the retention or other settings of a topic
 ///
-/// Other settings keep their values. With --write, the topic's retention deletes whole segments: at once in a directory,
-/// and in the background on a server.
+/// Other settings keep their values. With --write, the topic's retention deletes whole segments: at once in a
+/// directory, and in the background on a server.
 ///
 /// An age counts from the append, and the time since the log was closed does not count yet. The dry run can therefore
 /// list more records than --write deletes. To free space now, use delete-records.
@@ -112,28 +112,46 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
     if !config.get_cleanup_policy().deletes() {
         return Ok(estimate);
     }
-    let effective = config.partition_config();
-    let retention = effective.get_retention();
     // An unreachable store must not prevent the change.
     let details = if topic.is_tiered() { log.details(topic).unwrap_or_default() } else { Vec::new() };
     for index in 0..config.get_partitions() {
-        let partition = TopicPartition::from((&topic.name, index));
+        let tier = details.get(index as usize).and_then(|details| details.as_ref().ok()?.tier);
+        estimate.add_partition(log, TopicPartition::from((&topic.name, index)), tier, config)?;
+    }
+    Ok(estimate)
+}
+
+impl Estimate {
+    /// Adds what the retention of `config` would delete from one partition.
+    ///
+    /// Suppose that the segments are 0..100 and 100..200, and that the records below 150 have expired. The partition
+    /// then starts at 100. Its deletions are 0..150, of which 50 records wait for the rest of their segment to expire.
+    fn add_partition(
+        &mut self,
+        log: &mut dyn Backend,
+        partition: TopicPartition,
+        tier: Option<Tier>,
+        config: &TopicConfig,
+    ) -> Result<()> {
+        let effective = config.partition_config();
+        let retention = effective.get_retention();
         let status = log.status(&partition)?;
+        let old_start = status.log_start_offset;
         let first_unexpired = match retention.get_age() {
             Some(age) => first_unexpired_offset(log, &partition, &status, age),
             None => Offset::ZERO,
         };
-        let mut remaining_bytes = status.size_bytes;
         let segments = log.segments(&partition)?;
-        let local_start = segments.first().map_or(status.log_start_offset, |first| first.base_offset);
-        let mut new_start = status.log_start_offset;
-        let has_remote_only_records = status.log_start_offset < local_start;
-        // The records below `local_start` have no local segments, so estimate their deletion from the uploaded size.
-        if has_remote_only_records {
-            let tier = details.get(index as usize).and_then(|details| details.as_ref().ok()?.tier);
-            let first_kept = first_remote_offset_kept(tier, &status, config).unwrap_or(local_start);
-            new_start = first_kept.max(first_unexpired).clamp(status.log_start_offset, local_start);
+        let local_start = segments.first().map_or(old_start, |first| first.base_offset);
+
+        // The records below `local_start` are only in the object store, so there are no segments to inspect.
+        let mut new_start = old_start;
+        if old_start < local_start {
+            let first_kept = first_remote_offset_kept(tier, &status, config, local_start);
+            new_start = first_kept.max(first_unexpired).clamp(old_start, local_start);
         }
+
+        let mut remaining_bytes = status.size_bytes;
         for segment in segments {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
             // Records are at least as old as the last write to their segment, whatever their timestamps.
@@ -145,28 +163,36 @@ fn estimate_retention(log: &mut dyn Backend, topic: &Topic, config: &TopicConfig
                 break;
             }
             new_start = new_start.max(segment.end_offset);
-            estimate.bytes += segment.bytes;
+            self.bytes += segment.bytes;
         }
-        let end = new_start.max(first_unexpired);
-        estimate.waiting_records += end.0 - new_start.0;
-        estimate.deletions.insert(partition, status.log_start_offset..end);
+
+        let deletion_end = new_start.max(first_unexpired);
+        self.waiting_records += deletion_end.0 - new_start.0;
+        self.deletions.insert(partition, old_start..deletion_end);
+        Ok(())
     }
-    Ok(estimate)
 }
 
-/// Estimates where the size limit of `config` would make a tiered partition start, as if all records had one size.
+/// Estimates where the size limit of `config` would make a tiered partition start, as if all records had one size. With
+/// a limit of 1000 bytes, records of 10 bytes and a log end offset of 500, the partition would start at 400.
 ///
-/// Returns zero if there is no size limit. Returns `None` if the change could delete all records that are only in the
-/// store, either because it disables remote storage or because their size is unknown.
-fn first_remote_offset_kept(tier: Option<Tier>, status: &Status, config: &TopicConfig) -> Option<Offset> {
+/// `local_start` is the offset of the first local segment.
+fn first_remote_offset_kept(tier: Option<Tier>, status: &Status, config: &TopicConfig, local_start: Offset) -> Offset {
+    // Disabling remote storage deletes all records that are only in the store.
     if !config.get_remote_storage() {
-        return None;
+        return local_start;
     }
-    let Some(limit) = config.partition_config().get_retention().get_bytes() else { return Some(Offset::ZERO) };
-    let tier = tier?;
+    let Some(limit) = config.partition_config().get_retention().get_bytes() else { return status.log_start_offset };
+    // If the size of those records is unknown, assume that the limit deletes them all.
+    let Some(record_bytes) = tier.and_then(|tier| average_record_bytes(tier, status)) else { return local_start };
+    let kept_records = limit / record_bytes.max(1);
+    Offset(status.log_end_offset.0.saturating_sub(kept_records))
+}
+
+/// Returns the average size of the uploaded records, or `None` if there are none or their size is unknown.
+fn average_record_bytes(tier: Tier, status: &Status) -> Option<u64> {
     let uploaded_records = tier.tiered_offset.0.saturating_sub(status.log_start_offset.0);
-    let record_bytes = tier.size_bytes?.checked_div(uploaded_records)?;
-    Some(Offset(status.log_end_offset.0.saturating_sub(limit / record_bytes.max(1))))
+    tier.size_bytes?.checked_div(uploaded_records)
 }
 
 /// Returns the offset of the first record whose timestamp is not older than `age`.

@@ -123,7 +123,7 @@ fn convert(path: &Path, out: Output) -> Result<()> {
             return Err(format!("line {number} of {path} is not NAME:PASSWORD").into());
         };
         let (name, password) = (name.trim_end(), password.trim_start());
-        if let Some(problem) = find_doubt(name, password) {
+        if let Some(problem) = find_likely_mistake(name, password) {
             return Err(format!("line {number} of {path}: {problem}").into());
         }
         if users.names().any(|other| other == name) {
@@ -134,8 +134,8 @@ fn convert(path: &Path, out: Output) -> Result<()> {
     save(replacement, &users, out)
 }
 
-/// Returns why a line with this name and password may mean something else.
-fn find_doubt(name: &str, password: &str) -> Option<String> {
+/// Returns a message if the author of a line probably did not mean this name and password literally.
+fn find_likely_mistake(name: &str, password: &str) -> Option<String> {
     /// How the hashes of `htpasswd` and `crypt` start.
     const HASHES: [&str; 8] = ["$apr1$", "$2a$", "$2b$", "$2y$", "$5$", "$6$", "$y$", "{SHA}"];
 
@@ -171,6 +171,7 @@ fn is_plain_text(text: &str) -> bool {
 
 fn read_password() -> Result<String> {
     if !io::stdin().is_terminal() {
+        // Skip blank lines, but stop at a read error.
         let line = trimmed_lines(io::stdin().lock()).find(|line| !line.as_ref().is_ok_and(String::is_empty));
         let line = line.ok_or("stdin has no password")?;
         return Ok(line.map_err(|error| format!("cannot read the password from stdin: {error}"))?);
