@@ -160,7 +160,7 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     // Assignments contain topic ids. If the coordinator knows a newer topic than this node, fetch its name.
     let is_unknown = |(topic_id, _partitions)| node.local_topics().get_by_id(topic_id).is_err();
     if description.members.iter().any(|member| member.target.topics().any(is_unknown)) {
-        // Without the controller, the assignments list the topics that this node knows.
+        // If the controller does not respond, the assignments below omit the topics that this node does not know.
         node.refresh_metadata(deadline)?;
     }
     let topics = node.local_topics().snapshot();
@@ -283,6 +283,7 @@ pub(crate) fn plan_reset(
     let mut new_offsets = Vec::new();
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
         let wanted = match target {
+            // For these targets, `allowed_ranges` has looked up the wanted offset, and returned it as `end`.
             OffsetResetTarget::Earliest | OffsetResetTarget::Latest | OffsetResetTarget::Time(_) => i128::from(end.0),
             OffsetResetTarget::Offset(offset) => i128::from(offset.0),
             OffsetResetTarget::Shift(delta) => {
@@ -292,7 +293,7 @@ pub(crate) fn plan_reset(
                 i128::from(current.0) + i128::from(delta)
             }
         };
-        let offset = u64::try_from(wanted.max(0)).map_or(end, Offset).clamp(start, end);
+        let offset = clamp_offset(wanted, start, end);
         if i128::from(offset.0) != wanted {
             trace::warn!(
                 node.env(),
@@ -304,6 +305,16 @@ pub(crate) fn plan_reset(
         new_offsets.push((partition, offset));
     }
     Ok(PlannedReset { offsets: new_offsets, topic_ids, deadline })
+}
+
+/// Returns the offset from `start` to `end` that is nearest to `wanted`. A shift can make `wanted` negative, or too
+/// large for an offset.
+fn clamp_offset(wanted: i128, start: Offset, end: Offset) -> Offset {
+    match u64::try_from(wanted) {
+        Ok(offset) => Offset(offset).clamp(start, end),
+        Err(_) if wanted < 0 => start,
+        Err(_) => end,
+    }
 }
 
 /// Returns the partitions that `selector` names. `All` stands for the topics in which the group has offsets.
@@ -376,6 +387,7 @@ impl OffsetResetTarget {
             deadline,
         ))?;
         let mut ranges = Vec::with_capacity(partitions.len());
+        // Each partition has two consecutive results, one for each of its queries.
         for [start, end] in offsets.as_chunks::<2>().0 {
             let start = start.clone()?;
             let end = end.clone()?;

@@ -78,7 +78,7 @@ impl SteppedClock {
         Self { max_step: Duration::from_secs(1), last_step: now, elapsed: Duration::ZERO }
     }
 
-    /// Sets the interval between steps. A step that takes up to twice as long loses no time.
+    /// Sets the expected interval between steps. `max_step` becomes twice that, so a slightly late step counts in full.
     pub(crate) const fn with_interval(self, interval: Duration) -> Self {
         Self { max_step: interval.saturating_mul(2), ..self }
     }
@@ -171,6 +171,7 @@ impl From<SystemTime> for Timestamp {
     fn from(time: SystemTime) -> Self {
         match time.duration_since(UNIX_EPOCH) {
             Ok(since_epoch) => Self(0) + since_epoch,
+            // The time is before 1970. Rounding its distance up rounds the time down: −0.5 ms becomes −1 ms.
             Err(error) => Self(0) - error.duration().saturating_add(Duration::from_nanos(999_999)),
         }
     }

@@ -15,7 +15,7 @@ use crate::metadata::state_machine::{MetadataImage, PartitionImage};
 use crate::node::startup::{NodeOptions, validate_cluster_id};
 use crate::partition::LogSource;
 use crate::storage::directory::list;
-use crate::tools::read_only::stored_log::StoredLog;
+use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{NodeId, Offset, TopicPartition};
 
 /// A recovery from [`LogBuilder::plan_recovery`]. It keeps the directory locked. Dropping it changes nothing.
@@ -210,43 +210,24 @@ impl ClusterRecovery {
         Ok(image)
     }
 
-    /// Fills in the lists of the plan.
+    /// Fills in the lists of the plan. `former` is the old cluster's metadata, and `image` the new cluster's.
     fn describe(&mut self, stored: &StoredLog, former: &MetadataImage, image: &MetadataImage) -> Result<()> {
-        let plan = &mut self.plan;
         let former_nodes = former.nodes().map(|node| node.registration.id);
-        plan.lost_nodes = former_nodes.filter(|node| image.node(*node).is_none()).collect();
+        self.plan.lost_nodes = former_nodes.filter(|node| image.node(*node).is_none()).collect();
+
         let local_topics = stored.topics(None)?;
         for topic in local_topics.values() {
-            for &index in &topic.partitions {
-                let name = TopicPartition::from((topic.name.as_str(), index));
-                // The node restores a missing or corrupt topic id by itself.
-                let id = self.survivor.log_dir.read_topic_id(&name).ok().flatten().unwrap_or(topic.id);
-                if !image.partition(id, index).is_some_and(|partition| partition.state.replicas.contains(&plan.node)) {
-                    plan.unassigned_replicas.push(name);
-                }
-            }
+            self.add_unassigned_replicas(topic, image);
         }
+
         for topic in former.topics() {
             let Some(recovered) = image.topic_by_id(topic.id) else { continue };
             for (index, partition) in (0..).zip(&recovered.partitions) {
                 let name = TopicPartition::from((topic.name.as_str(), index));
-                let mut log_end_offset = None;
-                let mut condition = LocalReplica::Unreadable;
-                if !plan.unassigned_replicas.contains(&name)
-                    && let Some(local) = local_topics.get(&topic.name)
-                    && let Ok(mut replica) = stored.partition(local, index)
-                    && let Ok(status) = replica.status()
-                {
-                    log_end_offset = Some(status.log_end_offset);
-                    if replica.check_no_loss().is_err() && !plan.incomplete_replicas.contains(&name) {
-                        plan.incomplete_replicas.push(name.clone());
-                    }
-                    let is_incomplete = plan.incomplete_replicas.contains(&name);
-                    condition = if is_incomplete { LocalReplica::Incomplete } else { LocalReplica::Intact };
-                }
-                plan.partitions.push(PartitionRecovery {
+                let (condition, log_end_offset) = self.inspect_replica(stored, local_topics.get(&topic.name), &name);
+                self.plan.partitions.push(PartitionRecovery {
                     partition: name,
-                    data: surviving_data(former.partition(topic.id, index), partition, plan.node, condition),
+                    data: surviving_data(former.partition(topic.id, index), partition, self.plan.node, condition),
                     log_end_offset,
                     replicas: partition.state.replicas.clone(),
                     former_replication_factor: topic.replication_factor(),
@@ -255,6 +236,44 @@ impl ClusterRecovery {
             }
         }
         Ok(())
+    }
+
+    /// Adds to the plan those replicas of `topic` in this directory that `image` does not assign to this node.
+    fn add_unassigned_replicas(&mut self, topic: &StoredTopic, image: &MetadataImage) {
+        for &index in &topic.partitions {
+            let name = TopicPartition::from((topic.name.as_str(), index));
+            // The node restores a missing or corrupt topic id by itself.
+            let id = self.survivor.log_dir.read_topic_id(&name).ok().flatten().unwrap_or(topic.id);
+            let is_assigned =
+                image.partition(id, index).is_some_and(|partition| partition.state.replicas.contains(&self.plan.node));
+            if !is_assigned {
+                self.plan.unassigned_replicas.push(name);
+            }
+        }
+    }
+
+    /// Returns the condition of this node's replica of `name`, and its log end offset if it is readable. If the replica
+    /// has lost records, also adds it to the plan's incomplete replicas.
+    fn inspect_replica(
+        &mut self,
+        stored: &StoredLog,
+        local_topic: Option<&StoredTopic>,
+        name: &TopicPartition,
+    ) -> (LocalReplica, Option<Offset>) {
+        if !self.plan.unassigned_replicas.contains(name)
+            && let Some(topic) = local_topic
+            && let Ok(mut replica) = stored.partition(topic, name.partition)
+            && let Ok(status) = replica.status()
+        {
+            let incomplete = &mut self.plan.incomplete_replicas;
+            if replica.check_no_loss().is_err() && !incomplete.contains(name) {
+                incomplete.push(name.clone());
+            }
+            let condition = if incomplete.contains(name) { LocalReplica::Incomplete } else { LocalReplica::Intact };
+            (condition, Some(status.log_end_offset))
+        } else {
+            (LocalReplica::Unreadable, None)
+        }
     }
 }
 
@@ -279,7 +298,9 @@ fn open_directory(options: &NodeOptions) -> Result<(StoredLog, LogDir)> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LocalReplica {
     Intact,
+    /// The replica has lost records.
     Incomplete,
+    /// The replica is missing, is not assigned to this node, or cannot be read.
     Unreadable,
 }
 
@@ -294,6 +315,7 @@ fn surviving_data(
     let Some(former) = former else { return SurvivingData::NoReplica };
     let is_intact = |node: NodeId| node != voter || local == LocalReplica::Intact;
     let is_readable = |node: NodeId| node != voter || local != LocalReplica::Unreadable;
+    // A trusted node was in the ISR or among the eligible leaders, and so had all committed records.
     let replicas = &recovered.state.replicas;
     if replicas.iter().any(|&node| is_intact(node) && former.state.is_trusted(node)) {
         SurvivingData::InSync

@@ -20,8 +20,10 @@
 //!   therefore discards it.
 //! - A partition has at most one buffered result, and no request is sent while the buffered results total
 //!   the [size of a response](FetchSize) or more.
-//! - A *long poll* is a request that the node holds until it has records. It starts only once the buffered results are
-//!   consumed, except for those that were read ahead. It is replaced as soon as another partition becomes fetchable.
+//! - A *long poll* is a request that the node holds until it has records. It is replaced as soon as another partition
+//!   needs records, and therefore does not start while a result is nearly consumed. Suppose that partition 0 is idle,
+//!   and that partition 1 has buffered records for one more poll. The handler waits for that poll, and then sends one
+//!   request for both partitions.
 
 use std::mem;
 use std::pin::Pin;
@@ -159,6 +161,7 @@ impl SessionHandler {
     pub(super) fn finish_rescan(&mut self) {
         let previous_count = self.partitions.len();
         self.partitions.retain(|_, partition| partition.index.is_some());
+        // The incremental requests of this handler do not remove partitions from the session, so start a new one.
         if self.partitions.len() < previous_count {
             self.needs_full_request = true;
         }
@@ -281,8 +284,10 @@ impl SessionHandler {
                 if let Err(error) = &result {
                     self.client.log_partition_error(self.node, id, error);
                 }
-                if needs_consumer_action(&query, &result) {
-                    // The node does not read this partition again until a request lists it.
+                // The node forgets a query once its result has advanced the offset, or is an error that the consumer
+                // must handle. It does not read the partition again until a request lists it.
+                let has_node_forgotten_query = needs_consumer_action(&query, &result);
+                if has_node_forgotten_query {
                     partition.sent = None;
                 }
                 if let Some(index) = waiting_index {
@@ -294,6 +299,7 @@ impl SessionHandler {
         if response_bytes >= self.size.response_bytes() {
             self.next_mode = FetchMode::Immediate;
         }
+        // The duration of a long poll includes its wait for records, and so does not measure the round trip.
         if mode == FetchMode::Immediate {
             self.size.record(response_bytes, response.duration);
         }
@@ -312,7 +318,9 @@ impl Drop for SessionHandler {
 /// Sums over the demands of a session's partitions.
 #[derive(Default)]
 struct Totals {
+    /// The partitions that need records.
     fetchable: usize,
+    /// Those of them that the node serves as a follower.
     from_follower: usize,
     /// The partitions whose buffered result is not read ahead. They will soon be fetchable again.
     nearly_consumed: usize,

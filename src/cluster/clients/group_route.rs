@@ -213,6 +213,7 @@ impl ClusterRoute {
         Err(Error::wait_timed_out(condition))
     }
 
+    /// Sends `request` to the coordinator of its group. `topic` is the offsets topic.
     async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
         let check_topics =
             || request.check_topic_ids(|name| Some(self.coordinator.runtime().topics().snapshot().get(name)?.id));
@@ -225,27 +226,26 @@ impl ClusterRoute {
         // that the response is lost, and that the members then advance. A retry would move them back again.
         let is_repeatable = !matches!(request.command, Command::ResetRunningGroup { .. });
         let may_be_stored = &AtomicBool::new(false);
+        // An attempt returns two nested results. `call_coordinator` may retry after the outer error. It takes `Ok(..)`
+        // for a success, so the inner error ends the retries, and reaches the caller.
         let attempt = |leader: Leader| async move {
             if may_be_stored.load(Ordering::Relaxed) {
                 return Ok(Err(unconfirmed_reset_error(request.group())));
             }
-            // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
-            // same error from the coordinator is retried, because its metadata may be stale.
+            // A topic that this node no longer knows has been deleted, so stop the retries. The same error from the
+            // coordinator is retried, because its metadata may be stale.
             if let Err(error) = check_topics() {
                 return Ok(Err(error));
             }
-            // Check first that the coordinator's responses reach this node. If a member could send but not receive, its
-            // heartbeats would hold partitions that it cannot read.
-            if request.contact == Contact::Unconfirmed && leader.replica.is_none() {
+            // Unless the member knows that the coordinator's responses reach this node, check that first. If a member
+            // could send but not receive, its heartbeats would hold partitions that it cannot read.
+            let is_coordinator_remote = leader.replica.is_none();
+            if request.contact == Contact::Unconfirmed && is_coordinator_remote {
                 reachability::round_trip(&self.router, leader.node, deadline).await?;
             }
             if !is_repeatable {
-                // The reset gets only one chance, so first probe the coordinator with a read, which is safe to retry.
-                // The probe fails unless the coordinator is loaded and has confirmed its leadership.
-                let partitions = Some(request.new_offsets().iter().take(1).map(|(name, _)| name.clone()).collect());
-                let probe =
-                    Command::FetchOffsets { group: request.group().to_owned(), partitions, require_stable: false };
-                self.send_once(&leader, probe.into(), deadline).await?;
+                // The reset gets only one chance, so first check that the coordinator is ready for it.
+                self.send_once(&leader, probe_for(request), deadline).await?;
                 may_be_stored.store(true, Ordering::Relaxed);
             }
             let result = self.send_once(&leader, request.clone(), deadline).await;
@@ -266,6 +266,13 @@ impl ClusterRoute {
             None => Box::pin(groups::call(&self.router, leader.node, request, deadline)).await,
         }
     }
+}
+
+/// Returns a read of one of the offsets that `reset` would store. The read is safe to retry, and fails unless the
+/// coordinator is loaded and has confirmed its leadership.
+fn probe_for(reset: &GroupRequest) -> GroupRequest {
+    let partitions = Some(reset.new_offsets().iter().take(1).map(|(name, _)| name.clone()).collect());
+    Command::FetchOffsets { group: reset.group().to_owned(), partitions, require_stable: false }.into()
 }
 
 fn unconfirmed_reset_error(group: &str) -> Error {

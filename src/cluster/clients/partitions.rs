@@ -151,7 +151,8 @@ impl ClusterPartitionClient {
         results.into_values().collect()
     }
 
-    /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes.
+    /// Retries each query while its result is a [routing error](is_routing_error) such as `NotLeader`, until the
+    /// deadline.
     /// Returns the last result of each query, keyed by its index in the original call.
     async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
@@ -180,15 +181,9 @@ impl ClusterPartitionClient {
                     }
                 }
             }
-            // Make one attempt per leader. Abandon it at the deadline, or as soon as one of its partitions gets a new
-            // leader epoch.
             for (node, entries) in by_leader {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
-                let abandoned = async {
-                    self.reads.router.executor().timeout_at(deadline, self.leader_change(&queries)).await;
-                    vec![Err(Error::request_timed_out(node)); queries.len()]
-                };
-                let attempted = race(attempt(node, queries.clone()), abandoned).await;
+                let attempted = race(attempt(node, queries.clone()), self.abandon(node, &queries, deadline)).await;
                 for (entry, result) in entries.into_iter().zip(attempted) {
                     if result.as_ref().is_err_and(is_routing_error) {
                         pending.push(entry);
@@ -196,23 +191,34 @@ impl ClusterPartitionClient {
                     results.insert(entry.index, result);
                 }
             }
+
+            // Every pending query has an error as its latest result, so this returns only if none is pending.
             let Some(Err(error)) = pending.first().and_then(|entry| results.get(&entry.index)) else { return results };
             let delay =
                 backoff.after_failure(self.reads.router.env().event_fields(), "a query to a partition's leader", error);
             let retry_at = self.reads.router.executor().now().after(delay);
             if retry_at >= deadline {
-                // A best-effort caller has no deadline of its own, and reports why each partition is unavailable.
+                // Report a timeout only if the deadline is the caller's. A best-effort caller instead wants to know why
+                // each partition is unavailable.
                 if policy != RetryPolicy::BestEffort {
-                    for entry in &pending {
-                        if let Some(Err(error)) = results.get_mut(&entry.index) {
-                            *error = error.clone().at_deadline();
-                        }
-                    }
+                    mark_timed_out(&pending, &mut results);
                 }
                 return results;
             }
             self.reads.router.executor().sleep_until(retry_at).await;
         }
+    }
+
+    /// Waits until an attempt on `node` is no longer worth waiting for: the deadline has passed, or one of its
+    /// partitions has a new leader epoch. Then returns a timeout for each query.
+    async fn abandon<T: Sync, R: Clone>(
+        &self,
+        node: NodeId,
+        queries: &[PartitionQuery<T>],
+        deadline: MonotonicTime,
+    ) -> Vec<Result<R>> {
+        self.reads.router.executor().timeout_at(deadline, self.leader_change(queries)).await;
+        vec![Err(Error::request_timed_out(node)); queries.len()]
     }
 
     /// Waits until the leader epoch of any query differs from the one in this node's metadata.
@@ -227,5 +233,14 @@ impl ClusterPartitionClient {
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
         let leader = Leader::find(self.reads.local.topics(), query.topic_id, query.partition)?;
         Ok((leader.node, leader.epoch))
+    }
+}
+
+/// Turns the latest error of each pending query into a timeout that has the error as its cause.
+fn mark_timed_out<T, R>(pending: &[PendingQuery<T>], results: &mut SortedMap<usize, Result<R>>) {
+    for entry in pending {
+        if let Some(Err(error)) = results.get_mut(&entry.index) {
+            *error = error.clone().at_deadline();
+        }
     }
 }

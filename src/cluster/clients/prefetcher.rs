@@ -119,6 +119,9 @@ impl ClusterPrefetcher {
         }
     }
 
+    /// Returns the node that serves `partition`, and what the partition needs from it. If the current poll cannot
+    /// return the partition, the partition fetches nothing and its buffered result does not count, but its lookups
+    /// still run.
     fn demand(&self, partition: &dyn AssignedPartition) -> Option<(NodeId, Demand)> {
         let (node, demand) = partition.demand(self.max_partition_bytes)?;
         let is_excluded = self.restriction.as_ref().is_some_and(|only| !only.contains(&partition.id()));
@@ -128,9 +131,13 @@ impl ClusterPrefetcher {
         }
     }
 
+    fn is_rescan_due(&self, assignment: &dyn Assignment) -> bool {
+        self.scanned_revision.is_none_or(|scanned| scanned != assignment.revision())
+    }
+
     /// Passes the demand of every partition to its node's session, and starts the lookups.
     fn rescan_if_needed(&mut self, assignment: &dyn Assignment) {
-        if self.scanned_revision == Some(assignment.revision()) {
+        if !self.is_rescan_due(assignment) {
             return;
         }
         self.scanned_revision = Some(assignment.revision());
@@ -192,6 +199,16 @@ impl ClusterPrefetcher {
         self.lookups.insert(node, InFlightLookup { queries: sent, task });
     }
 
+    /// Stores the results of the completed lookups, and returns whether there were any.
+    fn receive_lookups(&mut self, assignment: &mut dyn Assignment) -> bool {
+        let previous_count = self.lookups.len();
+        self.lookups.retain(|_, lookup| {
+            let is_complete = lookup.receive(assignment, &self.waker);
+            !is_complete
+        });
+        self.lookups.len() < previous_count
+    }
+
     /// Stores the results of the completed fetches, and returns whether there were any.
     fn receive_fetches(&mut self, assignment: &mut dyn Assignment) -> bool {
         let mut received = Vec::new();
@@ -224,18 +241,13 @@ impl Prefetcher for ClusterPrefetcher {
         self.rescan_if_needed(assignment);
         let has_fetched = self.receive_fetches(assignment);
 
-        let mut has_looked_up = false;
-        self.lookups.retain(|_, lookup| {
-            let is_complete = lookup.receive(assignment, &self.waker);
-            has_looked_up |= is_complete;
-            !is_complete
-        });
+        let has_looked_up = self.receive_lookups(assignment);
         has_fetched || has_looked_up
     }
 
     fn update(&mut self, assignment: &dyn Assignment, index: usize) {
-        // If a rescan is due, it will cover this partition.
-        if self.scanned_revision != Some(assignment.revision()) {
+        // The rescan will cover this partition.
+        if self.is_rescan_due(assignment) {
             return;
         }
         let partition = assignment.partition(index);

@@ -81,6 +81,8 @@ impl ProduceClient {
         Hold(self)
     }
 
+    /// Adds a batch to the latest request for its leader, if that request is unsent and has room. Otherwise, creates a
+    /// request.
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
         let data = PartitionProduceData {
             index: to.partition,
@@ -133,15 +135,15 @@ impl ProduceClient {
             } else {
                 router.call(to, &request, deadline).await
             };
-            let mut next = shared.publish(response);
-            while let Some(continuation) = next {
+            let mut next_continuation = shared.publish(response);
+            while let Some(continuation) = next_continuation {
                 // The router limits the number of outstanding calls. Let the calls that wait for that limit go first.
                 yield_now().await;
                 let results = router.call(to, &ProduceResultsRequest { continuation }, deadline).await;
                 // This error says nothing about the unfinished batches. They keep the timeout from the previous
                 // response, which tells the producer that they may have been written.
                 let Ok(results) = results else { return shared.abandon_pending() };
-                next = shared.publish(Ok(results.produce));
+                next_continuation = shared.publish(Ok(results.produce));
             }
         });
         request.task.get_or_init(|| task);
@@ -151,6 +153,7 @@ impl ProduceClient {
     /// The returned `Attempt` is a future for the leader's acknowledgement.
     pub(super) fn send(&self, to: Destination<'_>, batch: &mut dyn ClosedBatch) -> Attempt {
         let attempt = match &to.leader.replica {
+            // The leader is on this node.
             Some(replica) => {
                 let options = AppendOptions {
                     acks: self.acks,
@@ -171,7 +174,8 @@ impl ProduceClient {
     }
 }
 
-/// Keeps another thread from sending a request while its batches are still being added.
+/// Delays the start of new requests. Without it, another thread could send a request as soon as it has its first batch,
+/// and the batches that the holder is about to add would need a second request.
 pub(super) struct Hold<'a>(&'a ProduceClient);
 
 impl Drop for Hold<'_> {
@@ -279,10 +283,13 @@ impl RequestBatches {
         self.count += 1;
         self.has_conditions |= data.condition.is_some();
         self.bytes += data.records.len();
-        let topic = self.topics.iter().position(|topic| topic.topic_id == topic_id).unwrap_or(self.topics.len());
-        if topic == self.topics.len() {
+        let existing = self.topics.iter().position(|topic| topic.topic_id == topic_id);
+        let topic = if let Some(index) = existing {
+            index
+        } else {
             self.topics.push(TopicProduceData { topic_id, ..TopicProduceData::default() });
-        }
+            self.topics.len() - 1
+        };
         let batches = &mut self.topics[topic].partition_data;
         batches.push(data);
         Position { topic, batch: batches.len() - 1 }

@@ -80,6 +80,7 @@ impl ReadClient {
                     if has_follower || !is_routing_error(&error) {
                         return Err(error);
                     }
+                    // The node may or may not have applied the request to its session, so the caller must start anew.
                     if !is_full {
                         return Err(Error::Other(OtherError::InvalidFetchSession));
                     }
@@ -87,12 +88,16 @@ impl ReadClient {
                 }
                 Ok(FetchResponse { session_id, responses, .. }) => {
                     let next_epoch = next_epoch(request.session_epoch);
+                    // A full request replaces any earlier session. If the node has created one, the caller needs its
+                    // id.
                     let previous_id = if is_full { NO_SESSION } else { request.session_id };
                     let has_session_changed = session_id != previous_id;
                     if request.max_wait.is_zero() || !responses.is_empty() || has_session_changed {
                         let duration = self.router.executor().now().since(sent_at);
                         return Ok(SessionResponse { session_id, next_epoch, topics: responses, duration });
                     }
+                    // The long poll has ended without a result, so repeat it. A full request gets here only if the node
+                    // has created no session, and is repeated unchanged.
                     if !is_full {
                         // The session now has the positions, so the next request need not list them.
                         request.session_epoch = next_epoch;

@@ -9,7 +9,8 @@
 //!   write succeeds, or the disk is only full, the affected replicas handle the failure (`replica/write_health.rs`).
 //! - The node is *stalled* if an operation does not return, or if the executor's ordinary tasks have stopped running.
 //!   Heartbeats are [control tasks](Executor::spawn_control), which continue meanwhile.
-//! - A replica *hangs* if only its own operation does not return, while test writes pass. Just that replica gives up its
+//! - A replica *hangs* if only its own operation does not return, while test writes pass. Just that replica gives up
+//! its
 //!   roles. The same may happen on every node, so fencing could stop all other partitions too.
 //!
 //! A disk whose operations do return, but are blocked most of the time, is *stalling*. The node only reports that in
@@ -92,13 +93,14 @@ impl DiskMonitor {
     }
 
     pub(crate) fn start(self: &Arc<Self>, executor: &Arc<Executor>, max_replica_lag: Duration) {
+        // With a `max_replica_lag` of 12 s, the monitor takes a sample every 500 ms, and the node is stalled after 8 s.
         let twelfth_of_lag = (max_replica_lag / 12).max(MIN_SAMPLE_INTERVAL);
         let detector = StallDetector {
             executor: Arc::clone(executor),
             monitor: Arc::clone(self),
             interval: twelfth_of_lag.min(MAX_SAMPLE_INTERVAL),
             test_write: None,
-            task: executor.spawn(async {}),
+            empty_task: executor.spawn(async {}),
             passed_tests: 0,
             samples_with_blocked_io: 0,
             samples_with_blocked_tasks: 0,
@@ -302,13 +304,13 @@ struct StallDetector {
     interval: Duration,
     /// The running test write. It passes if it succeeds within one interval.
     test_write: Option<Task<Sample>>,
-    /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
-    task: Task<()>,
+    /// If this task has not finished by the next sample, the executor's ordinary tasks are blocked.
+    empty_task: Task<()>,
     /// The number of test writes that have passed since a sample last found no blocked operation.
     passed_tests: u32,
     /// The number of consecutive samples that have found a blocked file operation.
     samples_with_blocked_io: u32,
-    /// The number of consecutive samples at which `task` had not finished.
+    /// The number of consecutive samples at which `empty_task` had not finished.
     samples_with_blocked_tasks: u32,
 }
 
@@ -316,12 +318,22 @@ impl StallDetector {
     /// Waits for one interval. Returns for how long the same work has been blocked.
     async fn next_sample(&mut self) -> Duration {
         self.executor.sleep(self.interval).await;
-        let test_result = self.test_write.as_ref().and_then(Task::try_take);
-        if test_result.is_some() {
-            self.test_write = None;
-        }
-        let test_result = test_result.unwrap_or(Sample::Untested);
+        let test_result = self.take_test_result();
         self.update_hangs(test_result);
+        self.count_blocked_io(test_result);
+        self.count_blocked_tasks();
+        let blocked_samples = self.samples_with_blocked_io.max(self.samples_with_blocked_tasks);
+        self.interval.saturating_mul(blocked_samples)
+    }
+
+    /// Returns the result of the test write if one has just finished, and otherwise `Untested`.
+    fn take_test_result(&mut self) -> Sample {
+        let Some(result) = self.test_write.as_ref().and_then(Task::try_take) else { return Sample::Untested };
+        self.test_write = None;
+        result
+    }
+
+    fn count_blocked_io(&mut self, test_result: Sample) {
         let is_io_blocked = self.sample_io(test_result);
         if is_io_blocked {
             self.update_history(Sample::Blocked);
@@ -331,14 +343,16 @@ impl StallDetector {
             self.passed_tests = 0;
             self.samples_with_blocked_io = 0;
         }
-        let are_tasks_blocked = self.task.try_take().is_none();
+    }
+
+    fn count_blocked_tasks(&mut self) {
+        let are_tasks_blocked = self.empty_task.try_take().is_none();
         if are_tasks_blocked {
             self.samples_with_blocked_tasks = self.samples_with_blocked_tasks.saturating_add(1);
         } else {
             self.samples_with_blocked_tasks = 0;
-            self.task = self.executor.spawn(async {});
+            self.empty_task = self.executor.spawn(async {});
         }
-        self.interval.saturating_mul(self.samples_with_blocked_io.max(self.samples_with_blocked_tasks))
     }
 
     /// Returns `true` if an operation is blocked for which the disk may be to blame. Once enough test writes have
@@ -384,10 +398,11 @@ impl StallDetector {
     fn update_history(&mut self, sample: Sample) {
         let mut history = self.monitor.history.lock();
         history.record(sample);
-        // A slow disk is tested too, or it would seem to recover whenever it is idle.
-        let has_verdict = history.verdict != DiskVerdict::Normal;
+        // The controller compares the disks by their test writes while one of them is stalling. A slow disk is tested
+        // too, or it would seem to recover whenever it is idle.
+        let is_test_requested = history.verdict != DiskVerdict::Normal;
         drop(history);
-        let needs_test = has_verdict || sample == Sample::Blocked || self.monitor.hangs.lock().needs_test();
+        let needs_test = is_test_requested || sample == Sample::Blocked || self.monitor.hangs.lock().needs_test();
         if needs_test && self.test_write.is_none() {
             self.test_write = Some(self.start_test_write());
         }

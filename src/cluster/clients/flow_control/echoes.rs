@@ -22,7 +22,8 @@ use crate::util::sync::Mutex;
 /// The time from the response to an echo request until the next request on the same link.
 pub(super) const ECHO_INTERVAL: Duration = Duration::from_millis(50);
 /// The estimated round trip rises by at most the elapsed time divided by this number. It thus follows a change of the
-/// network, but not a queue.
+/// network, but not a queue. If the estimate is 2 ms, and a request that ends 100 ms after the previous one was sent
+/// takes 40 ms, the estimate rises only to 3 ms.
 const ROUND_TRIP_RISE_DIVISOR: u32 = 100;
 /// The measurements of a link can be forgotten once they are this old.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -35,9 +36,12 @@ pub(super) struct Echoes {
 
 #[derive(Default)]
 struct Link {
+    /// Whether [`Echoes::send_while_needed`] is running for this link.
     has_task: bool,
-    /// The followers to name in the next echo request, or `None` if no request is needed.
-    next_followers: Option<SortedSet<NodeId>>,
+    /// Whether an echo request has been asked for since the last one was sent.
+    needs_request: bool,
+    /// The followers to name in the next echo request.
+    next_followers: SortedSet<NodeId>,
     latest: Option<Echo>,
     /// The time at which the echo request before `latest` was sent.
     previous_sent_at: Option<MonotonicTime>,
@@ -58,7 +62,7 @@ struct Echo {
 pub(super) struct Measurement {
     /// The round trip without any queue, as far as it is known.
     pub(super) round_trip: Duration,
-    /// The batches that were sent by this time have crossed.
+    /// The batches that were sent by this time have crossed. `None` if no batch is known to have crossed.
     pub(super) crossed_until: Option<MonotonicTime>,
 }
 
@@ -114,7 +118,8 @@ impl Echoes {
             links.retain(|_, link| link.is_in_use(now));
         }
         let link = links.entry(node).or_default();
-        link.next_followers.get_or_insert_default().extend(followers.iter().copied());
+        link.needs_request = true;
+        link.next_followers.extend(followers.iter().copied());
         let had_task = std::mem::replace(&mut link.has_task, true);
         drop(links);
         if !had_task {
@@ -143,7 +148,8 @@ impl Echoes {
 impl Link {
     /// Returns what the echo requests have shown about a link. A batch has crossed it once two consecutive echo
     /// requests have followed the batch. One is not enough: a follower fetches the batch only after it has received the
-    /// response to its previous fetch, so the first echo request can cross the link ahead of the batch.
+    /// response to its previous fetch, so the first echo request can cross the link ahead of the batch. If the last two
+    /// requests were sent at 100 ms and 160 ms, the batches that were sent by 100 ms have thus crossed.
     fn measurement(link: Option<&Self>) -> Measurement {
         let Some(Self { latest: Some(latest), previous_sent_at, .. }) = link else { return Measurement::default() };
         Measurement { round_trip: latest.round_trip, crossed_until: *previous_sent_at }
@@ -155,9 +161,13 @@ impl Link {
 
     /// Takes the request that is needed. If there is none, the link's task must end.
     fn next_request(&mut self) -> Option<PathEchoRequest> {
-        let followers = self.next_followers.take();
-        self.has_task = followers.is_some();
-        Some(PathEchoRequest { followers: followers?.into_iter().collect() })
+        if !self.needs_request {
+            self.has_task = false;
+            return None;
+        }
+        self.needs_request = false;
+        let followers = std::mem::take(&mut self.next_followers);
+        Some(PathEchoRequest { followers: followers.into_iter().collect() })
     }
 
     fn record(
@@ -177,7 +187,8 @@ impl Link {
         for (&node, follower) in request.followers.iter().zip(response.followers) {
             // `lag` means that the follower had all batches that reached the leader at least that long before the echo
             // request did. The request took about as long to reach the leader as those batches, so they are the ones
-            // that this node sent by `sent_at - lag`.
+            // that this node sent by `sent_at - lag`. For a request sent at 500 ms and a lag of 80 ms, the follower has
+            // the batches that were sent by 420 ms.
             let crossed_until = follower.lag.and_then(|lag| earlier_by(sent_at, lag));
             self.followers.insert(node, Measurement { round_trip: round_trip + follower.round_trip, crossed_until });
         }
@@ -185,12 +196,13 @@ impl Link {
 }
 
 impl Measurement {
-    /// Combines two branches of a path.
+    /// Combines two branches of a path. A batch has crossed the path only once it has crossed both.
     fn slower(self, other: Self) -> Self {
-        Self {
-            round_trip: self.round_trip.max(other.round_trip),
-            crossed_until: self.crossed_until.min(other.crossed_until),
-        }
+        let crossed_until = match (self.crossed_until, other.crossed_until) {
+            (Some(first), Some(second)) => Some(first.min(second)),
+            (None, _) | (_, None) => None,
+        };
+        Self { round_trip: self.round_trip.max(other.round_trip), crossed_until }
     }
 }
 

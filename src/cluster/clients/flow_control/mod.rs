@@ -4,8 +4,8 @@
 //! from the leader to its in-sync followers. All producers and partitions with the same path share a limit on the bytes
 //! in flight, which follows the speed of the path.
 //!
-//! A batch takes a *ticket* for the path's window, and waits for its turn while the limit is reached. The *backlog* is
-//! the size of all incomplete batches, whether or not they have been sent.
+//! A path's *window* tracks its batches, and enforces that limit. A batch takes a *ticket* for the window, and waits
+//! for its turn while the limit is reached. The *backlog* is the size of all incomplete batches, sent or not.
 //!
 //! An acknowledgement shows that a batch has crossed its path. A late one does not show that the links are full,
 //! because the batch may be waiting for a disk. If a late batch could lower the limit, or if other batches wait for its
@@ -81,6 +81,7 @@ impl FlowControl {
         if let Some(path) = paths.get(&nodes) {
             return Some(Arc::clone(path));
         }
+        // Forget the paths to which only this map still refers.
         paths.retain(|_, path| Arc::strong_count(path) > 1);
         let window = Mutex::new(PathWindow::new(self.router.executor().now()));
         let echoes = Arc::clone(&self.echoes);
@@ -100,6 +101,7 @@ pub(super) struct PartitionFlow {
     acks: Acks,
     /// The version of the metadata from which `path` was taken.
     metadata_version: Option<u64>,
+    /// `None` if nothing limits the batches, because the partition is offline or needs no other node.
     path: Option<Arc<Path>>,
     /// The ticket of the next batch to send.
     ticket: Option<Ticket>,
@@ -152,6 +154,7 @@ impl PartitionFlow {
         if path.as_ref().map(Arc::as_ptr) == self.path.as_ref().map(Arc::as_ptr) {
             return;
         }
+        // Take this partition's backlog off the old path, and add it to the new one.
         let backlog_bytes = self.backlog_bytes;
         self.set_backlog(0);
         self.ticket = None;
@@ -184,8 +187,9 @@ impl PartitionFlow {
         }
         // A stalled path is unavailable rather than overloaded. If this partition waits for its turn, judge by the
         // path's oldest batch in flight. Otherwise, judge by this partition's latest send.
-        let progressed_at = if self.ticket.is_some() { window.oldest_send() } else { Some(self.last_sent_at) };
-        progressed_at.is_some_and(|time| path.now().since(time) < STALL_TIMEOUT)
+        let is_recent = |sent_at| path.now().since(sent_at) < STALL_TIMEOUT;
+        let is_waiting_for_turn = self.ticket.is_some();
+        if is_waiting_for_turn { window.oldest_send().is_some_and(is_recent) } else { is_recent(self.last_sent_at) }
     }
 
     pub(super) fn max_batch_bytes(&self) -> usize {

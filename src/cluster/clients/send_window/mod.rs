@@ -14,7 +14,8 @@
 //!   expired in that time, because it could then no longer recognize a duplicate.
 //! - Batches are pipelined only after an acknowledgement in the same leader epoch and producer epoch, because a
 //!   partition accepts any first sequence from an unknown producer. Before that acknowledgement, a later batch could
-//!   therefore overtake the head undetected.
+//!   therefore overtake the head undetected. Suppose that the batch with sequence 0 is lost on the way, and that the
+//!   one with sequence 10 arrives. A leader that does not know the producer would append it first.
 //! - An error of a pipelined attempt is never final, because the cause may be a missing predecessor.
 //! - After a batch fails, later batches restart at sequence 0 in a new producer epoch, which fences the failed batch
 //!   (KIP-360). The sequence also restarts if the leader lacks earlier batches, which can happen after a leader change
@@ -105,6 +106,7 @@ struct Batch {
     deadline: MonotonicTime,
     /// The producer id and epoch under which the batch's sequence was assigned. `None` if it has no sequence.
     producer: Option<ProducerIdentity>,
+    /// The first attempt that may have written the batch, or else the latest attempt.
     first_attempt: Option<FirstAttempt>,
     is_in_doubt: bool,
     progress: Progress,
@@ -368,7 +370,8 @@ impl SendWindow {
                 let partition = self.partition.clone();
                 let conflict = Error::AppendConflict { partition, expected, log_end_offset: actual };
                 mutants::inject!(CLUSTER_CONFLICT_AFTER_WRITE, return self.fail_head(conflict));
-                // The leader could not tell whether an earlier attempt has written the batch.
+                // The leader could not tell whether an earlier attempt has written the batch. If the batch is in doubt,
+                // it may itself have moved the log end offset, so a conflict with another writer is not certain.
                 let error = if is_in_doubt { error.after_append(self.partition.clone()) } else { conflict };
                 self.fail_head(error);
             }
@@ -435,44 +438,52 @@ impl SendWindow {
             if batch.is_queued() {
                 match self.sequencer.poll_next(&self.context, batch.deadline, cx) {
                     Poll::Ready(Ok(Some(next))) => batch.assign_sequence(next),
+                    // The producer is not idempotent, so its batches have no sequence.
                     Poll::Ready(Ok(None)) => {}
                     Poll::Ready(Err(error)) if is_head => batch.progress = Progress::Rejected(error),
                     Poll::Ready(Err(_)) | Poll::Pending => return,
                 }
             }
 
-            let can_pipeline = acknowledged_producer.is_some() && batch.producer == acknowledged_producer;
+            // Pipelining needs an acknowledgement from the current leader for this batch's producer id and epoch.
+            let can_pipeline = acknowledged_producer.is_some_and(|producer| batch.producer == Some(producer));
             if batch.is_queued() && (is_head || can_pipeline) {
                 let has_turn = self.flow.poll_turn(index, cx.waker());
                 if !has_turn {
                     return;
                 }
-                let is_pipelined = !is_head;
-                let previous_epoch = if is_head { self.acknowledged_epoch } else { None };
-                let destination = Destination {
-                    topic_id: self.topic_id,
-                    partition: self.partition.partition,
-                    leader,
-                    condition: batch
-                        .records
-                        .condition()
-                        .map(|condition| condition.with_previous_kept_in(previous_epoch)),
-                    is_pipelined,
-                    retry_age: batch.retry_age(&self.context),
-                };
-                if !batch.is_in_doubt {
-                    batch.first_attempt = Some(FirstAttempt::begin(&self.context, self.topic_id));
-                }
-                let attempt = self.context.client.send(destination, &mut *batch.records);
-                let attempt = self.flow.track(attempt);
-                batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
-                batch.poll(cx);
+                self.send_batch(index, leader, cx);
             }
-
-            if !can_pipeline || !batch.is_sent() {
+            let can_next_batch_follow = can_pipeline && self.batches[index].is_sent();
+            if !can_next_batch_follow {
                 return;
             }
         }
+    }
+
+    /// Starts an attempt for the batch at `index`, which has its sequence and has had its turn in flow control.
+    fn send_batch(&mut self, index: usize, leader: &Leader, cx: &mut Context<'_>) {
+        let batch = &mut self.batches[index];
+        let is_pipelined = index > 0;
+        // Only the head's predecessor has completed, so only the head can name the epoch of its acknowledgement.
+        let previous_epoch = if is_pipelined { None } else { self.acknowledged_epoch };
+        let condition = batch.records.condition().map(|condition| condition.with_previous_kept_in(previous_epoch));
+        let destination = Destination {
+            topic_id: self.topic_id,
+            partition: self.partition.partition,
+            leader,
+            condition,
+            is_pipelined,
+            retry_age: batch.retry_age(&self.context),
+        };
+        // The age of a batch counts from the first attempt that may have written it.
+        if !batch.is_in_doubt {
+            batch.first_attempt = Some(FirstAttempt::begin(&self.context, self.topic_id));
+        }
+        let attempt = self.context.client.send(destination, &mut *batch.records);
+        let attempt = self.flow.track(attempt);
+        batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
+        batch.poll(cx);
     }
 
     /// Clears `self.expired_attempt` once it has finished. Its result is ignored, because its batch has already failed.
