@@ -127,7 +127,8 @@ impl Health {
         error
     }
 
-    /// Handles the failure of a step of a sync, which must be safe to repeat. Returns the error for the caller.
+    /// Poisons the partition because a step of a sync has failed, unless the cause is a shortage. After a shortage,
+    /// the next sync runs the step again, so the step must be safe to repeat. Returns the error for the caller.
     pub(super) fn fail_sync(&self, cause: Error) -> Error {
         if cause.is_shortage() { cause } else { self.poison(cause) }
     }
@@ -182,8 +183,11 @@ impl Health {
         };
         // Only the first cause is kept and reported. A shortage is replaced, so that it cannot hide a lasting failure.
         let mut first_cause = self.poison_cause.lock();
-        first_cause.take_if(|first| first.is_shortage());
-        let cause = Arc::clone(first_cause.get_or_insert(cause));
+        let cause = match &*first_cause {
+            Some(first) if !first.is_shortage() => Arc::clone(first),
+            _ => cause,
+        };
+        *first_cause = Some(Arc::clone(&cause));
         drop(first_cause);
         // While a shortage lasts, every attempt to reopen the partition fails and ends up here. Log only the first.
         if self.status() == Status::Open || !cause.is_shortage() {

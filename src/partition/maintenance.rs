@@ -314,28 +314,20 @@ impl PartitionMaintenance<'_> {
         if inner.flusher.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
-        let has_index_checkpoint = self.checkpoint_active_segment(now.monotonic)?;
+
+        let stored_index_checkpoint = self.checkpoint_active_segment(now.monotonic)?;
         let mut writer = inner.writer.lock();
         inner.health.check_writable()?;
         writer.log.retry_failed_deletes();
-        if has_index_checkpoint || writer.is_checkpoint_due(now.monotonic) {
+        if stored_index_checkpoint || writer.is_checkpoint_due(now.monotonic) {
             drop(writer);
-            match inner.flusher.sync_sealed() {
-                Ok(count) => report.segments_synced = count,
-                Err(error) if lacked_space(&error) => {}
-                Err(error) => return Err(error),
-            }
-            self.sync_sealed_indexes()?;
-            report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
-            if !report.checkpointed {
-                // The disk was too full for the checkpoint, so give back the preallocated space.
-                skip_if_disk_full(self.free_preallocation())?;
-            }
+            self.sync_and_checkpoint(now.monotonic, &mut report)?;
             writer = inner.lock_writer()?;
             if report.checkpointed {
                 writer.retry_failed_snapshot();
             }
         }
+
         report.producers_expired = writer.expire_producers(now.monotonic, ages);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         let idle_timeout = writer.config().index_idle_timeout;
@@ -348,13 +340,14 @@ impl PartitionMaintenance<'_> {
         if is_idle_check_due {
             self.release_idle_segments()?;
         }
+
+        // Delete nothing until the corruption has been repaired or acknowledged.
         if inner.dir.corruption.rejects_clients() {
-            // Delete nothing until the corruption has been repaired or acknowledged.
             return Ok(report);
         }
-
         report.deleted_segments = inner.retention.apply_retention(ages, progress, age_limit)?;
-        // A roll deletes nothing, so it may go by a jump of the wall clock that is not trusted yet.
+        // Retention ignores a jump of the wall clock until the jump is trusted. A roll deletes nothing, so it can use
+        // ages that already include the jump.
         let rolled = skip_if_disk_full(self.roll_if_old(ages.unconfirmed()));
         // An error would replace the report, and the caller would never learn of the deleted segments. If there are
         // any, leave the error to the next call, which tries the roll again.
@@ -363,6 +356,23 @@ impl PartitionMaintenance<'_> {
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Syncs the sealed segments and their indexes, checkpoints the offsets, and adds the results to `report`. The
+    /// caller must not hold the writer lock.
+    fn sync_and_checkpoint(&self, now: MonotonicTime, report: &mut MaintenanceReport) -> Result<()> {
+        match self.inner.flusher.sync_sealed() {
+            Ok(count) => report.segments_synced = count,
+            Err(error) if lacked_space(&error) => {}
+            Err(error) => return Err(error),
+        }
+        self.sync_sealed_indexes()?;
+        report.checkpointed = skip_if_disk_full(self.write_checkpoints(now))?;
+        if !report.checkpointed {
+            // The disk was too full for the checkpoint, so give back the preallocated space.
+            skip_if_disk_full(self.free_preallocation())?;
+        }
+        Ok(())
     }
 
     /// Returns the ages of the records at `now`, which count from their append. When due, also stores the append times
@@ -390,8 +400,10 @@ impl PartitionMaintenance<'_> {
     /// Rolls the active segment if its first record has reached the age that the settings allow.
     fn roll_if_old(&self, ages: RecordAges<'_>) -> Result<()> {
         let writer = self.inner.lock_writer()?;
-        let first_age = ages.below(writer.log.active().base_offset().plus(1));
-        let is_old = writer.active_size() > 0 && writer.config().quiet_roll_age().is_some_and(|age| first_age >= age);
+        let after_first_record = writer.log.active().base_offset().plus(1);
+        let first_age = ages.below(after_first_record);
+        let max_age = writer.config().quiet_roll_age();
+        let is_old = writer.active_size() > 0 && max_age.is_some_and(|max_age| first_age >= max_age);
         drop(writer);
         if is_old { self.inner.roll() } else { Ok(()) }
     }
@@ -401,9 +413,11 @@ impl PartitionMaintenance<'_> {
     fn checkpoint_active_segment(&self, now: MonotonicTime) -> Result<bool> {
         let inner = self.inner;
         let interval = inner.lock_writer()?.config().checkpoint_interval;
+        // The partitions take turns at different times. In its turn, a partition stores a checkpoint only if its active
+        // segment has grown enough.
         let turn = inner.index_checkpoints.lock().take_turn(now, interval);
-        let Some(growth) = turn else { return Ok(false) };
-        match inner.index_checkpointer().store_and_sync(growth) {
+        let Some(required_growth) = turn else { return Ok(false) };
+        match inner.index_checkpointer().store_and_sync(required_growth) {
             Err(error) if lacked_space(&error) => Ok(false),
             result => result,
         }

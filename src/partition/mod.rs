@@ -581,7 +581,9 @@ impl Components {
     #[cold]
     fn reopen_after_shortage(&self, error: Error) -> Result<()> {
         // A replica and the metadata log are reopened by their owners, whose state depends on their records.
-        if !error.is_shortage() || self.role.is_some() || self.dir.kind == PartitionKind::Metadata {
+        let is_replica = self.role.is_some();
+        let is_reopened_by_owner = is_replica || self.dir.kind == PartitionKind::Metadata;
+        if !error.is_shortage() || is_reopened_by_owner {
             return Err(error);
         }
         // Another thread may have reopened or poisoned the partition in the meantime.
@@ -608,7 +610,8 @@ impl Components {
         IndexCheckpointer { inner: self }
     }
 
-    /// Recovers the partition from disk if `is_needed`, which is called under the locks.
+    /// Recovers the partition from disk if `is_needed` returns `true`. That function is called once the cleaner is
+    /// paused and the removal and writer locks are held.
     #[cold]
     fn reopen_if(&self, is_needed: fn(&Health) -> bool) -> Result<()> {
         self.health.check_readable()?;
@@ -626,6 +629,7 @@ impl Components {
         let report = writer.reload().map_err(|error| self.health.poison_replacing_cause(error))?;
         *self.recovery.lock() = Arc::new(report);
         self.cleaner.clear_failure();
+        // A panic or a failure of the `Log` during the recovery must leave the partition poisoned.
         self.health.check_not_failed()?;
         self.health.mark_recovered();
         Ok(())

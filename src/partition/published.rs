@@ -163,12 +163,15 @@ impl LogOffsets {
 }
 
 /// The current view and offsets, with loads and stores ordered to keep them consistent.
+///
+/// The view is generic only so that tests can replace it with a simpler type.
 #[derive(Debug)]
 pub(super) struct PublishedState<V = LogSegments> {
     view: ArcCell<V>,
     log_end: AtomicU64,
     high_watermark: AtomicU64,
     last_stable: AtomicU64,
+    /// A copy of the part of the flags that describes a replica, which can be read without the writer lock.
     replica_history: Mutex<ReplicaHistory>,
     changed: Event,
     observer: OnceLock<Observer>,

@@ -81,15 +81,19 @@ impl CorruptionState {
         self.findings.ranges.iter().any(|range| range.was_durable)
     }
 
+    fn needs_replay(&self) -> bool {
+        self.findings.replay_from.is_some()
+    }
+
     fn needs_repair(&self) -> bool {
-        self.has_corrupt_durable_data() || self.findings.replay_from.is_some() || self.is_incomplete
+        self.has_corrupt_durable_data() || self.needs_replay() || self.is_incomplete
     }
 
     fn rejects_clients(&self, kind: PartitionKind, policy: CorruptionPolicy) -> bool {
         if self.is_incomplete {
             return true;
         }
-        let has_suspect_producer_state = self.findings.replay_from.is_some();
+        let has_suspect_producer_state = self.needs_replay();
         match kind {
             PartitionKind::Metadata => false,
             PartitionKind::Unmanaged | PartitionKind::Standalone => match policy {
@@ -110,6 +114,15 @@ impl CorruptionState {
     /// Returns whether `range` is in a segment that no replica can repair.
     pub(crate) fn is_unrepairable(&self, range: &CorruptRange) -> bool {
         range.segment().is_some_and(|base| self.unrepairable.contains_key(&base))
+    }
+
+    /// Returns whether no repair can resolve `range` until the application has acknowledged the loss.
+    fn awaits_acknowledgement(&self, range: &CorruptRange) -> bool {
+        match range.segment() {
+            Some(base) => self.unrepairable.get(&base) == Some(&Loss::Unacknowledged),
+            // The findings file itself was lost, which no repair resolves.
+            None => true,
+        }
     }
 
     /// Removes the segments that no longer have a corrupt range from `unrepairable`.
@@ -256,22 +269,14 @@ impl CorruptionTracker {
     pub(crate) fn repair_progress(&self) -> RepairProgress {
         self.with_state(|state| {
             let ranges = &state.findings.ranges;
-            let mut lost = Vec::new();
-            // The replay is the last step of a repair.
-            let mut is_repairing = ranges.is_empty() && state.findings.replay_from.is_some();
-            for range in ranges {
-                let is_lost = match range.segment() {
-                    Some(base) => state.unrepairable.get(&base) == Some(&Loss::Unacknowledged),
-                    // The findings file itself was lost, which no repair resolves.
-                    None => true,
-                };
-                if is_lost {
-                    lost.push(range.offsets.clone());
-                } else {
-                    is_repairing = true;
-                }
+            if ranges.is_empty() {
+                // Only the replay can be left, which is the last step of a repair.
+                return RepairProgress { lost_offsets: Vec::new(), is_repairing: state.needs_replay() };
             }
-            RepairProgress { lost_offsets: lost, is_repairing }
+            let lost = ranges.iter().filter(|range| state.awaits_acknowledgement(range));
+            let lost_offsets = lost.map(|range| range.offsets.clone()).collect();
+            let is_repairing = ranges.iter().any(|range| !state.awaits_acknowledgement(range));
+            RepairProgress { lost_offsets, is_repairing }
         })
     }
 

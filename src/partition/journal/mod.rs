@@ -241,6 +241,10 @@ enum Checkpointer {
 }
 
 /// The files that an erasure has yet to truncate.
+///
+/// Suppose that commits go to file 0 when the erasure begins (`BothFiles`). The erasure finishes the checkpoint of
+/// file 1, truncates file 1, and switches the commits to it. File 0 is now the previous file (`PreviousFile`). The
+/// erasure checkpoints and truncates file 0, and ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Erasure {
     BothFiles,
@@ -248,8 +252,23 @@ enum Erasure {
 }
 
 impl State {
+    /// Returns the number of segments that the checkpoint must sync now to keep pace with the current file.
+    fn due_segments(&self) -> u64 {
+        (self.unsynced.len() as u64).saturating_sub(self.postponed)
+    }
+
+    /// Returns the largest number of segments that the next step of the checkpoint syncs.
+    fn step_segments(&self) -> usize {
+        // An erasure does not wait for the current file to fill up, so it postpones no segment.
+        let wanted = match self.erasure {
+            Some(_) => self.unsynced.len(),
+            None => usize::try_from(self.due_segments()).unwrap_or(usize::MAX),
+        };
+        wanted.clamp(MIN_STEP_SEGMENTS, MAX_STEP_SEGMENTS)
+    }
+
     fn is_step_due(&self) -> bool {
-        self.unsynced.len() as u64 > self.postponed || self.erasure.is_some()
+        self.due_segments() > 0 || self.erasure.is_some()
     }
 
     /// Starts the checkpoint of the previous file, in which `dependents` have entries.
@@ -271,7 +290,7 @@ impl State {
     }
 
     fn is_checkpoint_behind(&self) -> bool {
-        self.unsynced.len() as u64 > self.postponed + MAX_DUE_SEGMENTS
+        self.due_segments() > MAX_DUE_SEGMENTS
     }
 }
 
@@ -473,7 +492,7 @@ impl Journal {
         if writer.position == 0 {
             commit.bytes = format::file_header();
         }
-        let end = self.file_bytes().min(writer.position + MAX_COMMIT_BYTES);
+        let max_position = self.file_bytes().min(writer.position + MAX_COMMIT_BYTES);
         let mut waiting = std::mem::take(&mut self.state.lock().waiting);
         let mut next = waiting.remove(&key);
         let mut written = Ok(());
@@ -483,11 +502,16 @@ impl Journal {
                 written = self.write(writer, &*file, commit);
                 file.start_writeback(0..writer.position);
             }
-            if written.is_err() || !self.fits_entry(end - writer.position - commit.bytes.len() as u64) {
+            if written.is_err() {
+                break;
+            }
+            let next_entry_position = writer.position + commit.bytes.len() as u64;
+            if !self.fits_entry(max_position - next_entry_position) {
                 break;
             }
             next = waiting.pop_first().map(|(_, client)| client);
         }
+        // The partitions that were not reached keep waiting, even if a write has failed.
         self.state.lock().waiting.extend(waiting);
         written?;
         if commit.participants.is_empty() {
@@ -586,6 +610,8 @@ impl Journal {
         }
         state.needs_erasure = false;
         state.erasure = Some(Erasure::BothFiles);
+        // The previous file cannot be erased while it has partitions whose sync has failed. If its checkpoint has
+        // ended, try those partitions again.
         if state.unsynced.is_empty() {
             state.retry_checkpoint();
         }
@@ -648,12 +674,7 @@ impl Journal {
             self.erase_previous_file(erasure);
             return true;
         }
-        let postponed = if state.erasure.is_some() { 0 } else { state.postponed };
-        let due = usize::try_from(state.unsynced.len() as u64 - postponed).unwrap_or(usize::MAX);
-        let mut step = Vec::new();
-        for dependent in state.unsynced.values().take(due.clamp(MIN_STEP_SEGMENTS, MAX_STEP_SEGMENTS)) {
-            step.push(dependent.clone());
-        }
+        let step: Vec<_> = state.unsynced.values().take(state.step_segments()).cloned().collect();
         drop(state);
         for dependent in &step {
             if let Some(client) = dependent.client.upgrade() {

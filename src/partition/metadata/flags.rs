@@ -17,14 +17,20 @@
 //!       17     8  offset below which a replica may have removed tombstones and transaction markers
 //! ```
 //!
-//! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
-//! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
-//! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bits 3 and 4 are set once their
-//! files are durable, and bit 4 is cleared before its file is removed, so that a crash cannot make a file look lost.
-//! Bit 6 is synced before the first such roll.
+//! Each bit is written at a time that keeps it true after a crash:
+//!
+//! - Bits 0 and 1 are synced before the first batch after a gap, or the first transactional batch, is written.
+//! - Bit 2 is synced before the recovery point passes the first batch with a producer id. That is early enough, because
+//!   recovery scans everything above the recovery point.
+//! - Bits 3 and 4 are set once their files are durable, and bit 4 is cleared before its file is removed. A crash
+//!   therefore cannot make a file look lost.
+//! - Bit 6 is synced before the first roll that does not wait for the sync of the previous segment.
+//!
+//! If there are segments but no file, as in a directory copied from a broker, bits 0 to 2 count as set.
 //!
 //! The fields at positions 5 and 9 state one fact about a replica: if its log reaches that offset, it has every record
-//! that was committed before that epoch.
+//! that was committed before that epoch. With epoch 7 and offset 500, for example, a log that ends at 500 or later has
+//! every record that was committed in epochs 0 to 6. If the log ends at 480, the fields prove nothing.
 //!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
 //! file first, so that it is never reused.

@@ -22,10 +22,13 @@
 //! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
 //! offset need no retraction.
 //!
-//! An outdated file has no sizes for the newest segments. If one of those loses its end, the result looks like an
-//! offset gap left by compaction. The last byte distinguishes the two cases (see [`NewerSegments`]). Without any
-//! list, every lost segment would look like a gap, so a log that may have gaps replaces the file atomically instead of
-//! overwriting it (see [`UpdateMethod`]).
+//! An outdated file has no sizes for the newest segments. Suppose that it lists segment 100 as the active one, while
+//! the directory also has segment 200, and the records of segment 100 end at 180. Offsets 180..200 may have been lost,
+//! or compaction may have removed them. The last byte tells the two cases apart, because a retraction sets it to 0
+//! before compaction replaces a segment (see [`NewerSegments`]).
+//!
+//! A power loss during an overwrite can destroy the whole list. In a log that may have gaps, every lost segment would
+//! then look like a gap. Such a log therefore replaces the file atomically instead (see [`UpdateMethod`]).
 //!
 //! `src/guide/design/durability_and_recovery.md` explains the design.
 
@@ -86,7 +89,8 @@ struct ListedSegment {
 impl ListedSegment {
     /// The size of a segment that is active or about to be replaced. Its file may have any size, or be missing.
     const ANY_SIZE: u64 = 0;
-    /// The size of a merged segment while it replaces its sources. No batch is this small.
+    /// The placeholder size that [`InventoryWriter::expect_merge`] gives to the output of a Kafka broker's interrupted
+    /// compaction. No batch is this small, so it cannot be a real size.
     const MERGING_SIZE: u64 = 1;
 }
 
@@ -220,8 +224,11 @@ impl Inventory {
 
     /// Returns the base offset of the active segment if that segment starts below `offset`, and is synced beyond it.
     pub(crate) fn active_segment_around(&self, offset: Offset) -> Option<Offset> {
-        let is_synced = !self.is_retracted_or_missing() && offset < self.synced_offset();
-        self.active_base_offset().filter(|base| is_synced && *base < offset)
+        if self.is_retracted_or_missing() {
+            return None;
+        }
+        let base = self.active_base_offset()?;
+        if base < offset && offset < self.synced_offset() { Some(base) } else { None }
     }
 
     pub(crate) fn first_base_offset(&self) -> Option<Offset> {
@@ -235,13 +242,14 @@ impl Inventory {
     /// Returns the base offsets of the sealed segments in `files` that are newer than this inventory, or have another
     /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
     ///
-    /// Another size does not count for a segment in `findings`, which may have been restored from a copy.
+    /// A segment with a corrupt range in `findings` may have been restored from a copy, so its size may differ.
     pub(crate) fn unrecorded_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
         let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
         let mut unrecorded = Vec::new();
         for &(base, len) in sealed {
-            let is_newer = self.newer_segments == NewerSegments::Contiguous
-                && self.active_base_offset().is_some_and(|active| base >= active);
+            // After a retraction, compaction may have rewritten the newer segments too.
+            let is_newer =
+                !self.is_retracted_or_missing() && self.active_base_offset().is_some_and(|active| base >= active);
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
             if is_newer || (self.has_other_size(base, len) && !was_corrupt) {
                 unrecorded.push(base);
@@ -319,9 +327,9 @@ impl Inventory {
 /// How far the log is known to be synced. A retraction resets both offsets.
 #[derive(Debug, Default)]
 struct SyncedOffsets {
-    /// The highest one that was reported. The file lacks it if a write has failed.
+    /// The highest synced offset that the partition has reported. The file lacks it if a write has failed.
     latest: Offset,
-    /// The one that [`InventoryWriter::sync`] last made durable.
+    /// The synced offset that [`InventoryWriter::sync`] last made durable.
     durable: Offset,
 }
 
@@ -410,8 +418,8 @@ impl InventoryWriter {
 
     /// Like [`Self::retract`], for a recovery that has found the log to end at `end`.
     ///
-    /// The file keeps the boot id of `stored`. The current boot id would claim that the synced offset is the latest
-    /// one, but after a reboot that offset stays outdated until the recovery is complete.
+    /// The file keeps the boot id of `stored`. If a file has the current boot id, its readers trust that its synced
+    /// offset is the latest one. After a reboot, however, the offset stays outdated until the recovery is complete.
     pub(crate) fn retract_lost(&self, stored: &Inventory, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
         let inventory = self.retracted(segments, stored.synced_offset().min(end));
         self.replace_durably(&Inventory { boot_id: stored.boot_id.clone(), ..inventory })

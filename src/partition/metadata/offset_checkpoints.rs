@@ -132,7 +132,8 @@ struct CheckpointState {
     /// The calls to `write` that wait for the lock of `entries`. No other lock is acquired while this one is held.
     queued: Mutex<Vec<Arc<QueuedWrite>>>,
     /// Whether the entries may differ from the file, apart from those of a `write` in progress. It changes only under
-    /// the lock. Reading it needs none, so that a roll does not wait for another partition's `write`.
+    /// the lock of `entries`. It is read without that lock, so that a roll does not wait for another partition's
+    /// `write`.
     is_dirty: AtomicBool,
     /// Whether the file was corrupt when the log started.
     was_corrupt: bool,
@@ -277,7 +278,9 @@ impl OffsetCheckpoints {
         let write = Arc::new(QueuedWrite { partition: partition.clone(), offset, result: OnceLock::new() });
         state.queued.lock().push(Arc::clone(&write));
         let mut entries = state.entries.lock();
-        if write.result.get().is_none() {
+        // A thread that held the lock in the meantime may have completed this write together with its own.
+        let is_completed = write.result.get().is_some();
+        if !is_completed {
             self.write_queued(kind, &mut entries);
         }
         let abandoned = Error::Internal { reason: "another thread panicked while it wrote a checkpoint" };
@@ -291,7 +294,8 @@ impl OffsetCheckpoints {
         let mut changes = Vec::new();
         for write in queued {
             let previous = entries.get(&write.partition).copied();
-            if previous == Some(write.offset) && !state.is_dirty() {
+            let is_already_in_file = previous == Some(write.offset) && !state.is_dirty();
+            if is_already_in_file {
                 write.result.get_or_init(|| Ok(()));
             } else {
                 changes.push((write, previous));

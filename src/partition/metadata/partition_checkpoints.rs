@@ -194,18 +194,20 @@ impl PartitionCheckpoints {
     pub(crate) fn take_clean_shutdown_file(&self) -> Result<bool> {
         let local_path = self.files.join(clean_shutdown_file::NAME);
         if self.had_lock_file {
+            // The partition was last opened without a log, so the log's clean shutdown says nothing about it.
             return clean_shutdown_file::remove(&*self.files.storage, &local_path);
         }
         match &self.owner {
             CheckpointOwner::Log(checkpoints) => Ok(checkpoints.had_clean_shutdown(&self.files.name)),
             CheckpointOwner::Partition => {
-                let parent_result = match self.parent_path(clean_shutdown_file::NAME) {
+                // An enclosing log may have been the last to use the partition, so that log's file counts too.
+                let parent_has_file = match self.parent_path(clean_shutdown_file::NAME) {
                     Some(path) => file_exists(&*self.files.storage, &path),
                     None => Ok(false),
                 };
                 let had_local_file = clean_shutdown_file::remove(&*self.files.storage, &local_path)?;
                 // An error from the parent directory matters only if there was no local file.
-                if had_local_file { Ok(true) } else { parent_result }
+                if had_local_file { Ok(true) } else { parent_has_file }
             }
         }
     }

@@ -177,9 +177,12 @@ impl MetadataStore {
         Ok(epoch)
     }
 
-    /// Returns the leader epochs as they will be after `chunk` is appended. If the chunk starts in an older epoch than
-    /// the latest local one, local epochs that have no records are dropped. Returns `None` if the chunk only continues
-    /// the latest epoch.
+    /// Returns the leader epochs as they will be after the batches in `chunk` are appended, or `None` if the batches
+    /// only continue the latest epoch.
+    ///
+    /// If the batches start in an older epoch than the latest local one, the local epochs without records are dropped.
+    /// Suppose that this replica began epoch 5 at offset 100, but appended nothing. It then follows a leader whose
+    /// batch at offset 100 is from epoch 4. The entry for epoch 5 would contradict that batch, so it is dropped.
     pub(crate) fn epochs_after_append(&self, chunk: &[BatchHeader]) -> Result<Option<LeaderEpochCache>> {
         if let Some(&(latest, start)) = self.current.epochs.entries().last()
             && start <= self.published.log_end()
@@ -208,7 +211,7 @@ impl MetadataStore {
         let start_of = |header: &BatchHeader| header.base_offset().max(self.published.log_end());
         for header in chunk {
             if let Some(epoch) = header.leader_epoch()
-                && Some(epoch) > epochs.latest()
+                && epochs.latest().is_none_or(|latest| epoch > latest)
             {
                 epochs.assign(epoch, start_of(header));
             }
@@ -289,10 +292,13 @@ impl MetadataStore {
 
     /// Saves the current leader epoch in the flags file if `epochs` lacks it, so that the epoch is never reused.
     pub(crate) fn persist_highest_epoch(&mut self, epochs: &LeaderEpochCache) -> Result<()> {
-        if epochs.latest() >= Some(self.current.epoch) || self.current.flags.highest_epoch >= Some(self.current.epoch) {
+        let current = self.current.epoch;
+        let is_in_checkpoint = epochs.latest().is_some_and(|latest| latest >= current);
+        let is_in_flags = self.current.flags.highest_epoch.is_some_and(|highest| highest >= current);
+        if is_in_checkpoint || is_in_flags {
             return Ok(());
         }
-        self.update_flags(PartitionFlags { highest_epoch: Some(self.current.epoch), ..self.current.flags })
+        self.update_flags(PartitionFlags { highest_epoch: Some(current), ..self.current.flags })
     }
 
     /// Removes a trailing leader epoch without records. Does nothing unless the high watermark mode is manual.
@@ -313,7 +319,9 @@ impl MetadataStore {
     pub(crate) fn epochs_after_truncation(&self, new_end: Offset) -> LeaderEpochCache {
         let mut epochs = self.current.epochs.clone();
         epochs.truncate_from_end(new_end);
-        let truncates_committed = new_end.max(self.published.view().local_log_start) < self.published.high_watermark();
+        // The records below the log start offset are deleted already, so the truncation does not remove them.
+        let first_removed = new_end.max(self.published.view().local_log_start);
+        let truncates_committed = first_removed < self.published.high_watermark();
         if truncates_committed { self.with_next_epoch(epochs, new_end) } else { epochs }
     }
 

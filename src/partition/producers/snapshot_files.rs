@@ -65,6 +65,10 @@ pub(crate) struct RemovedMarker {
 impl RemovedMarker {
     /// Returns whether this marker ends the transaction, if any, that its producer had open at `offset`. That is so if
     /// no retained marker of the producer lies between `offset` and this one.
+    ///
+    /// Suppose that the retained marker is at offset 40, and this one at 90. This marker ends a transaction that a
+    /// snapshot at 41 to 90 lists as open. If a snapshot at 40 or below lists one, the replay reaches the marker at 40,
+    /// and ends the transaction there.
     fn ends_txn_open_at(&self, offset: Offset) -> bool {
         match self.previous_marker {
             Some(previous) => previous < offset && offset <= self.offset,
@@ -121,6 +125,7 @@ impl SnapshotFiles {
 
     /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
     pub(crate) fn read_newest(&mut self, dir: &PartitionDir, end: Offset) -> Result<Option<(Offset, ProducerState)>> {
+        // `read` forgets a missing or corrupt snapshot, so each iteration tries an older one.
         while let Some(offset) = self.offsets.floor(&end).copied() {
             if let Some(producers) = self.read(dir, offset)? {
                 return Ok(Some((offset, producers)));
@@ -290,6 +295,7 @@ impl SnapshotFiles {
         self.checkpoints.iter().copied().filter(is_obsolete).collect()
     }
 
+    /// Returns the newest checkpoints, without those whose records have all been deleted.
     fn kept_checkpoints(&self, segments: &SegmentList) -> impl Iterator<Item = &IndexCheckpoint> {
         let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
         self.checkpoints.iter().rev().take(KEPT_CHECKPOINTS).filter(move |checkpoint| checkpoint.end > first)
@@ -312,7 +318,8 @@ impl SnapshotFiles {
     /// Returns whether [`Self::prune`] keeps the snapshot at `offset`.
     fn must_keep(&self, offset: Offset, segments: &SegmentList) -> bool {
         let is_at_checkpoint = self.kept_checkpoints(segments).any(|checkpoint| checkpoint.end == offset);
-        if is_at_checkpoint || segments.find(offset).is_some() || self.newest() == Some(offset) {
+        let is_at_segment_base = segments.find(offset).is_some();
+        if is_at_checkpoint || is_at_segment_base || self.newest() == Some(offset) {
             return true;
         }
         let is_synced = !self.unsynced.contains(&offset);

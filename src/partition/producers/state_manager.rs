@@ -44,16 +44,24 @@ enum ExpirationCheck {
     CatchUp,
 }
 
+/// A check that has removed at least one producer.
+#[derive(Clone, Copy)]
+struct Expiry {
+    at: MonotonicTime,
+    /// The result of [`ProducerStateManager::remembered_time`] at that time.
+    remembered: Duration,
+}
+
 /// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the partition's writer lock.
 ///
 /// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
 pub(crate) struct ProducerStateManager {
     files: ProducerFiles,
-    /// The log end offset at which the partition was opened, if it had producers. Cleared by the first check.
-    inherited_end: Option<Offset>,
+    /// The [catch-up check](ExpirationCheck::CatchUp) is due once the log grows beyond this offset, at which it was
+    /// opened. `None` if none is needed, because the partition had no producers then or a check has run since.
+    catch_up_check_after: Option<Offset>,
     last_expiration_check: MonotonicTime,
-    /// When a producer last expired, and what [`Self::remembered_time`] was then.
-    last_expiry: Option<(MonotonicTime, Duration)>,
+    last_expiry: Option<Expiry>,
     producers: Arc<Mutex<ProducerState>>,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -83,7 +91,7 @@ impl ProducerStateManager {
         let has_producers = !handles.producers.lock().is_empty();
         Self {
             files,
-            inherited_end: has_producers.then_some(handles.published.log_end()),
+            catch_up_check_after: has_producers.then_some(handles.published.log_end()),
             last_expiration_check: now,
             last_expiry: None,
             producers: Arc::clone(&handles.producers),
@@ -260,14 +268,14 @@ impl ProducerStateManager {
     /// stopped, because a new reading of the wall clock is not trusted at once.
     pub(crate) fn expire(&mut self, now: MonotonicTime, ages: RecordAges<'_>, expiration: Duration) -> usize {
         let Some(check) = self.due_expiration_check(now, expiration) else { return 0 };
-        self.inherited_end = None;
+        self.catch_up_check_after = None;
         if check == ExpirationCheck::Regular {
             self.last_expiration_check = now;
         }
         let old_end = ages.end_of_age(expiration);
         let expired = self.producers.lock().expire(ages.wall().earliest, expiration, old_end);
         if expired > 0 {
-            self.last_expiry = Some((now, self.remembered_time(expiration)));
+            self.last_expiry = Some(Expiry { at: now, remembered: self.remembered_time(expiration) });
         }
         expired
     }
@@ -276,7 +284,7 @@ impl ProducerStateManager {
         let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
         if now >= self.last_expiration_check.after(interval) {
             Some(ExpirationCheck::Regular)
-        } else if self.inherited_end.is_some_and(|end| end < self.published.log_end()) {
+        } else if self.catch_up_check_after.is_some_and(|end| end < self.published.log_end()) {
             Some(ExpirationCheck::CatchUp)
         } else {
             None
@@ -287,7 +295,7 @@ impl ProducerStateManager {
     /// less if the setting was recently lower. Suppose that producers expired under a setting of one hour, which was
     /// then raised to a day. Ten minutes after that expiry, only the last 70 minutes are covered.
     pub(crate) fn remembered_time(&self, expiration: Duration) -> Duration {
-        let Some((expired_at, remembered)) = self.last_expiry else { return expiration };
+        let Some(Expiry { at: expired_at, remembered }) = self.last_expiry else { return expiration };
         let elapsed = self.clock.monotonic().since(expired_at);
         expiration.min(remembered.saturating_add(elapsed))
     }

@@ -15,8 +15,8 @@
 //! on open, or has entries that its checksum does not cover, it is derived from the batches again. The index then stays
 //! in memory, and every later checksum is computed from that copy.
 //!
-//! The file is only created once a transaction has aborted, so without it, a lost index goes unnoticed. It is therefore
-//! replaced atomically, so that a power loss cannot remove it.
+//! The file is only created once a transaction has aborted, so a missing file is normal. If the file were lost, a lost
+//! index would therefore go unnoticed. The file is replaced atomically, so that a power loss cannot remove it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -140,6 +140,7 @@ impl TxnIndexChecksums {
         };
         match self.by_segment.get(&reader.base_offset()) {
             Some(checksum) => Ok(*checksum == IndexChecksum::compute(&entries)),
+            // An empty index gets no checksum. But if the file was corrupt, both may have been lost.
             None => Ok(entries.is_empty() && !self.was_corrupt),
         }
     }

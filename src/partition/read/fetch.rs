@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::raw_fetch::RawFetch;
-use crate::clock::{Clock as _, SystemClock};
+use crate::clock::{Clock as _, MonotonicTime, SystemClock};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::PartitionHandle;
 use crate::partition::health::Status;
@@ -406,8 +406,12 @@ impl FetchSplitter {
     /// Like [`Self::split`], but the part has only records below `end`.
     pub(crate) fn split_below(mut self, end: Offset, max_records: usize) -> (FetchData, Option<Self>) {
         let count = self.rest.records().take(max_records).take_while(|record| record.offset() < end).count();
-        if count > 0 || self.rest.records().next().is_none() {
-            return self.split(count.max(1));
+        if count > 0 {
+            return self.split(count);
+        }
+        if self.rest.records().next().is_none() {
+            // No visible record is left at all, so any limit returns the last part.
+            return self.split(1);
         }
         // No visible record is below `end`, so return an empty part that only advances the position to `end`.
         let end = end.max(self.rest.fetch_offset);
@@ -431,6 +435,10 @@ impl FetchSplitter {
     /// Returns a part with up to `max_records` visible records, and the splitter if more records remain. The part's
     /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
     /// part's records, not its batches.
+    ///
+    /// Suppose that the batches hold the offsets 0..4 and 4..8, a marker follows at 8, and `max_records` is 6. The
+    /// first part has the records 0..6, and its next offset is 6. The second part has the records 6..8. It is the last
+    /// part, so it also covers the marker, and its next offset is 9.
     pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
         let mut part = self.empty_part();
         let mut wanted = max_records;
@@ -453,6 +461,7 @@ impl FetchSplitter {
                 self.next_batch += 1;
                 continue;
             }
+            // The loop stays at this batch until all of its records have been moved, and `move_records` returns `None`.
             let moved = self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches);
             let Some((count, last_offset)) = moved else {
                 self.next_batch += 1;
@@ -773,20 +782,15 @@ impl PartitionHandle {
         loop {
             let ready = || self.is_ready_to_read(offset, options);
             let mut flush_is_due = false;
-            // Runs before each sleep, and returns `None` to end the wait.
+            // Runs before each sleep. Returns the duration of the sleep, or `None` to end the wait.
             let remaining = || {
                 self.flusher().expedite_flush();
                 // Real time counts too, because a test's clock may stand still.
                 let waited = SystemClock.monotonic().since(real_start).min(options.max_wait);
                 let now = self.inner.clock.monotonic().max(start.after(waited));
-                let mut wake_at = deadline;
-                flush_is_due = false;
-                if let Some(flush_at) = self.inner.flusher.state().scheduler.deadline()
-                    && self.inner.health.status() == Status::Open
-                {
-                    flush_is_due = flush_at <= now;
-                    wake_at = flush_at.min(deadline);
-                }
+                let flush_at = self.flush_deadline();
+                flush_is_due = flush_at.is_some_and(|flush_at| flush_at <= now);
+                let wake_at = flush_at.map_or(deadline, |flush_at| flush_at.min(deadline));
                 let timeout = wake_at.since(now);
                 if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
             };
@@ -799,6 +803,12 @@ impl PartitionHandle {
             }
             self.inner.flusher.flush()?;
         }
+    }
+
+    /// Returns the time at which the next flush is due, if one is scheduled and the partition can still run it.
+    fn flush_deadline(&self) -> Option<MonotonicTime> {
+        let flush_at = self.inner.flusher.state().scheduler.deadline()?;
+        if self.inner.health.status() == Status::Open { Some(flush_at) } else { None }
     }
 
     /// Returns whether a read at `offset` would make progress or fail.
@@ -892,6 +902,10 @@ fn read_with_aborts(
 
 /// Finds the first aborted batch whose real marker may be in a known corrupt range. Returns the location of that range
 /// with the offsets of the batch.
+///
+/// Suppose that a batch has the offsets 10..15, the offsets 20..30 are corrupt, and the transaction index says that the
+/// batch's transaction was aborted at offset 50. The corrupt range may have held a commit marker for that transaction,
+/// so the batch can be neither returned nor skipped.
 fn first_undecided_batch(
     partition: &PartitionHandle,
     fetched: &FetchData,
@@ -1026,6 +1040,8 @@ fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<b
 
 /// Flags the batches whose abort marker is in the same fetch, even if the transaction index lacks the entry.
 fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
+    // The batches are visited backwards, so each marker comes before the batches that it ends. These are the producers
+    // whose next marker after the current batch is an abort.
     let mut aborted_producers: Vec<ProducerId> = Vec::new();
     let mut batches = fetched.batches.iter();
     for is_aborted in aborted.iter_mut().rev() {

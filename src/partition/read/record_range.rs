@@ -248,8 +248,10 @@ impl RecordRange<'_> {
             },
             None => result,
         };
+        // This comes before any error of the read, because a truncation can be the cause of that error.
         self.check_unchanged()?;
         let Some(run) = result? else {
+            // Nothing remains to be fetched.
             self.start = Some(self.end);
             return Ok(());
         };
@@ -317,6 +319,10 @@ impl RecordRange<'_> {
     }
 
     /// Reads the last batches in `range`, which must not be empty.
+    ///
+    /// For the range 0..1000, the estimate may be offset 900. If the read from 900 stops at 980, its records are
+    /// discarded, and the batches from 980 are read instead. The result covers 980..1000, and the next fetch reads the
+    /// last batches in 0..980.
     fn read_back(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<RecordRun> {
         let Range { start, end } = range;
         // Batches can only be read forwards. Start early enough that one read usually reaches the end.
@@ -341,7 +347,9 @@ impl RecordRange<'_> {
                         Some(batch) => batch.header().base_offset(),
                         None => from,
                     };
-                    return Ok(collect_records(&fetched, first.clamp(start, from)..end));
+                    // The first batch can start before `from`. Keep its earlier records too, if they are in the range.
+                    let run_start = first.clamp(start, from);
+                    return Ok(collect_records(&fetched, run_start..end));
                 }
                 // Return the records after the corruption first. A later fetch reaches the corrupt batch again, and
                 // reports it.
@@ -367,6 +375,7 @@ impl RecordRange<'_> {
     /// Fails if part of the range may have been removed since it was created.
     fn check_unchanged(&mut self) -> Result<()> {
         let group_commit = self.partition.inner.flusher.state().group_commit();
+        // This returns the current reset count, or `None` if the log may have been cut below `original_end`.
         let reset_count = group_commit.check_retained(self.original_end.0, self.reset_count);
         self.reset_count = reset_count.ok_or(Error::LogChanged { offset: self.original_end })?;
         Ok(())

@@ -127,6 +127,9 @@ impl PartitionFiles {
     }
 
     /// Returns whether only appends, rolls and retention happened between this listing and `later`.
+    ///
+    /// If this listing has the segments 0, 100 and 200, then `later` may have 100, 200 and 300. Segment 100 must have
+    /// kept its size, while segment 200, which was active, may have grown.
     pub(super) fn is_continued_by(&self, later: &Self) -> bool {
         let deleted_count = later.segments.first().map_or(0, |first| self.segment_index(first.base_offset));
         if let Some((active, sealed)) = self.segments[deleted_count..].split_last() {
@@ -180,7 +183,7 @@ impl PartitionFiles {
         };
         let last_offset = Offset(offsets.end.0.saturating_sub(1));
         match self.scan_segment(index, last_offset, None, &mut |_, _| Ok(ControlFlow::Continue(()))) {
-            Ok(end) => Ok(end >= Some(offsets.end)),
+            Ok(end) => Ok(end.is_some_and(|end| end >= offsets.end)),
             Err(Error::Corrupt { .. }) => Ok(false),
             Err(error) => Err(error),
         }
@@ -265,7 +268,9 @@ impl PartitionFiles {
                 Corruption::Magic { .. } => scan.legacy_magic().map_err(io_error)?,
                 _ => None,
             };
-            if next_offset >= required_end && legacy_magic.is_none() {
+            // A batch in one of Kafka's old formats is an error even after the required end.
+            let is_complete = next_offset >= required_end && legacy_magic.is_none();
+            if is_complete {
                 let is_active = next_segment.is_none();
                 let is_corrupt = is_active && self.is_unsynced_batch_corrupt(&mut scan, previous, path)?;
                 if !is_corrupt {
@@ -277,10 +282,9 @@ impl PartitionFiles {
 
             // Report the corruption, unless it lies entirely before the offsets that the caller wants.
             let next_valid_offset = scan.skip_corruption().map_err(io_error)?;
-            // Unreadable bytes below the log start offset can hide records above it.
-            let first_lost =
-                if reason == Corruption::Unreadable { next_offset.max(self.local_log_start) } else { next_offset };
-            let offsets = next_offset..next_valid_offset.unwrap_or(required_end.max(first_lost.plus(1)));
+            let corrupt_end =
+                next_valid_offset.unwrap_or_else(|| self.end_of_corrupt_tail(next_offset, required_end, &reason));
+            let offsets = next_offset..corrupt_end;
             if offsets.end > from {
                 let path = path.clone();
                 return Err(match legacy_magic {
@@ -292,6 +296,14 @@ impl PartitionFiles {
                 return Ok(Some(offsets.end));
             }
         }
+    }
+
+    /// Returns the end of the offsets to report as corrupt if a segment has no valid batch from the offset `start` on.
+    /// That is normally `required_end`, the offset that the segment must reach, but at least one offset is reported.
+    fn end_of_corrupt_tail(&self, start: Offset, required_end: Offset, reason: &Corruption) -> Offset {
+        // Unreadable bytes below the log start offset can hide records above it.
+        let first_lost = if *reason == Corruption::Unreadable { start.max(self.local_log_start) } else { start };
+        required_end.max(first_lost.plus(1))
     }
 
     /// Returns whether the segment at `index` may end at the offset `end`, although the next segment starts later.

@@ -97,6 +97,7 @@ struct Cursor {
     /// The leader epoch of the last batch that was read.
     epoch: Option<LeaderEpoch>,
     last_batch: Option<BatchLocation>,
+    /// What a scan ahead of the position has found out about the results of transactions.
     lookahead: Lookahead,
 }
 
@@ -116,10 +117,12 @@ impl CollectedBatches {
         Self { records: Vec::new(), end: offset, first_transactional: None, aborted: Vec::new() }
     }
 
-    /// Adds the next batch. Returns `false` if it ends after `limit`, or follows others and exceeds `max_bytes`.
+    /// Adds the next batch, or returns `false` if it ends after `limit` or would take the total size above `max_bytes`.
+    /// The first batch may have any size.
     fn try_add(&mut self, header: &BatchHeader, bytes: &[u8], limit: Offset, max_bytes: usize) -> bool {
         let is_full = !self.records.is_empty() && self.records.len() + bytes.len() > max_bytes;
         if is_full || header.next_offset() > limit {
+            // The next read continues at this batch, after any offset gap before it.
             self.end = self.end.max(header.base_offset());
             return false;
         }
@@ -220,8 +223,10 @@ impl ReadOnlyPartition {
         self.with_tail(|_, files, tail| {
             let mut missing = files.confirmed_missing()?;
             if files.segments.is_empty() && missing.is_empty() {
+                // Without any segment, every offset that the log should have is missing.
                 missing.push(files.local_log_start..files.expected.end.max(tail.log_end));
             }
+            // Drop the empty ranges, and those that are entirely below the local log start offset.
             missing.retain(|offsets| offsets.end > offsets.start.max(files.local_log_start));
             if let Some(lost) = &files.lost_tail
                 && !missing.contains(lost)
@@ -277,7 +282,7 @@ impl ReadOnlyPartition {
                 let entry = files.time_index(segment).and_then(|time_index| time_index.lookup(timestamp));
                 let from = entry.map_or(segment.base_offset, |entry| entry.offset).max(files.local_log_start);
                 files.scan_segment(index, from, None, &mut |batch, bytes| {
-                    if batch.header.max_timestamp() >= Some(timestamp) {
+                    if batch.header.max_timestamp().is_some_and(|largest| largest >= timestamp) {
                         found = this.find_record(bytes, files.local_log_start, Some(timestamp))?;
                     }
                     Ok(if found.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
@@ -441,17 +446,21 @@ impl ReadOnlyPartition {
         Ok(found)
     }
 
-    /// Returns the offset and timestamp of the first record in `batch` whose offset is at least `offset` and whose
-    /// timestamp is at least `timestamp`.
+    /// Returns the offset and timestamp of the first record in `batch` whose offset is at least `offset`. If
+    /// `min_timestamp` is given, the record must also have a timestamp at or after it.
     fn find_record(
         &self,
         batch: &[u8],
         offset: Offset,
-        timestamp: Option<Timestamp>,
+        min_timestamp: Option<Timestamp>,
     ) -> Result<Option<(Offset, Option<Timestamp>)>> {
         let batches = Batches::parse(Bytes::copy_from_slice(batch), self.max_decompressed_bytes)?;
         let mut records = batches.iter().flat_map(|batch| batch.records());
-        let found = records.find(|record| record.offset() >= offset && record.timestamp() >= timestamp);
+        let is_late_enough = |timestamp: Option<Timestamp>| match min_timestamp {
+            Some(min) => timestamp.is_some_and(|timestamp| timestamp >= min),
+            None => true,
+        };
+        let found = records.find(|record| record.offset() >= offset && is_late_enough(record.timestamp()));
         Ok(found.map(|record| (record.offset(), record.timestamp())))
     }
 }

@@ -108,7 +108,9 @@ impl RemoteRecords {
     ) -> Result<Option<Self>> {
         let Some(file) = read_tier_file(storage, directory, entries)? else { return Ok(None) };
         let prefix = PartitionPrefix { tier: file.id, partition: name.partition };
-        let log_start = file.log_start.max(source.log_start(prefix)).min(local_log_start);
+        // A manifest that was read earlier can show that more records are deleted than the partition's own file does.
+        let tier_start = file.log_start.max(source.log_start(prefix));
+        let log_start = tier_start.min(local_log_start);
         Ok(Some(Self {
             source: Arc::clone(source),
             name: name.clone(),
@@ -231,7 +233,10 @@ impl RemoteRecords {
         }
     }
 
-    /// Runs `read`, which needs `offset`, with a manifest that reaches the local log.
+    /// Runs `read` with a reader of the partition's manifest. `offset` is the first offset that `read` needs.
+    ///
+    /// The cached reader is used if its manifest covers everything from `offset` to the local log start offset.
+    /// Otherwise, the current manifest is downloaded.
     fn with_reader<T>(&self, offset: Offset, read: impl Fn(&mut ManifestReader) -> Result<T>) -> Result<T> {
         let mut reader = match self.source.take_reader(self.prefix) {
             Some(reader) if reader.manifest.log_start <= offset && self.offsets.end <= reader.manifest.end => reader,
@@ -246,7 +251,7 @@ impl RemoteRecords {
         if let Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, detail, .. }) = &mut result
             && let Some(Range { start, end }) = damaged_offsets(&mut reader, offset)
         {
-            // Later records are still on the disk.
+            // Name the unreadable offsets in the error, without those that are still on the disk.
             let end = end.min(self.offsets.end);
             *detail = format!("cannot read offsets {start}..{end} of {}: {detail}", self.name);
         }

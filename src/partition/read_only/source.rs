@@ -5,7 +5,8 @@
 //! directory as it would be after recovery, but changes nothing.
 //!
 //! The *inventory* is the file that lists the segments, their sizes and the synced offset. A sealed segment is *torn*
-//! if it has lost unsynced writes in a crash. The log then ends in that segment.
+//! if it has lost unsynced writes in a crash. The log then ends in that segment. A *merged* segment is the output of a
+//! Kafka broker's compaction that was interrupted before it deleted the source segments, which a listing hides.
 
 use std::io;
 use std::ops::Range;
@@ -312,7 +313,9 @@ impl PartitionSource {
             Visibility::Synced if inventory.has_latest_synced_offset(&*self.log.storage) => Some(expected.synced_end),
             Visibility::Written | Visibility::Synced => None,
             Visibility::Replicated(known) => {
-                Some(known).max(checkpoints.high_watermark).max(checkpoints.cleaned_offset)
+                let checkpointed = checkpoints.high_watermark.unwrap_or(Offset::ZERO);
+                let cleaned = checkpoints.cleaned_offset.unwrap_or(Offset::ZERO);
+                Some(known.max(checkpointed).max(cleaned))
             }
         }
     }
@@ -349,7 +352,8 @@ impl PartitionSource {
         epochs: &[(LeaderEpoch, Offset)],
     ) -> Result<Option<Offset>> {
         let Some((active_base, active_size)) = files.last_mut() else { return Ok(None) };
-        // No sealed segment reaches the offsets at which a crash can have lost writes.
+        // A crash can have lost writes only from `holes_possible_from` on. If the active segment starts at or before
+        // that offset, every sealed segment ends below it, and none can be torn.
         if *active_base <= expected.holes_possible_from {
             return Ok(None);
         }
@@ -369,7 +373,8 @@ impl PartitionSource {
 
     /// Fails if the topic was deleted, even if a new topic has taken its name.
     fn check_topic_id(&self) -> Result<()> {
-        if self.topic_id.is_some() && self.log.topic_id(&self.name)? != self.topic_id {
+        let Some(expected) = self.topic_id else { return Ok(()) };
+        if self.log.topic_id(&self.name)? != Some(expected) {
             return Err(Error::UnknownTopic { name: self.name.topic.clone() });
         }
         Ok(())

@@ -168,6 +168,9 @@ impl ProducerState {
 
     /// Returns the offset after the producer's last batch, if `batch` may repeat one of its last five batches that
     /// this state lacks. A state that comes from a snapshot has only the last one.
+    ///
+    /// Suppose that a producer has sent the sequences 0..10 and 10..20, and the partition then restarts. The state now
+    /// knows only 10..20. If the producer retries 0..10, the caller must look for the original in the log.
     pub(crate) fn end_of_unknown_batches(&self, batch: &BatchHeader) -> Option<Offset> {
         let producer = self.entries.get(&batch.producer_id()?)?;
         let recent = &producer.recent_batches;
@@ -376,7 +379,8 @@ impl ProducerState {
         for (id, known) in &other.entries {
             let Some(entry) = self.entries.get_mut(id) else { continue };
             let batches = known.recent_batches.below(end);
-            if batches.last_offset() == entry.recent_batches.last_offset() && batches.len >= entry.recent_batches.len {
+            let has_same_last_batch = batches.last_offset() == entry.recent_batches.last_offset();
+            if has_same_last_batch && batches.len >= entry.recent_batches.len {
                 entry.recent_batches = batches;
             }
         }
@@ -394,7 +398,7 @@ impl ProducerState {
         for (id, known) in &other.entries {
             let Some(last) = known.recent_batches.last().filter(|last| last.last_offset < log_start) else { continue };
             let entry = self.entries.entry(*id).or_insert_with(|| ProducerStateEntry::new(known.epoch));
-            if entry.epoch <= known.epoch && entry.recent_batches.last_offset() < Some(last.last_offset) {
+            if entry.epoch <= known.epoch && entry.recent_batches.are_all_below(last.last_offset) {
                 entry.epoch = known.epoch;
                 entry.last_timestamp = last.timestamp;
                 entry.last_seen = known.last_seen;
@@ -412,6 +416,7 @@ impl ProducerState {
         const MAX_PRODUCERS: usize = 100_000;
 
         let mut entries: Vec<_> = self.iter().collect();
+        // The producers without a batch sort first, and so are the first to be left out.
         entries.sort_by_key(|(_, producer)| producer.recent_batches.last_offset());
         let mut state = Self::default();
         for (id, producer) in entries.into_iter().rev().take(MAX_PRODUCERS) {
@@ -473,7 +478,7 @@ impl ProducerState {
     }
 
     /// Removes producers that have been inactive for `expiration`, and returns their number. The batches below
-    /// `old_end` are known to have been appended at least that long ago.
+    /// `old_end` are known to have been appended at least that long ago. If it is `None`, no batch counts as that old.
     pub(crate) fn expire(&mut self, now: Timestamp, expiration: Duration, old_end: Option<Offset>) -> usize {
         let previous_len = self.entries.len();
         let expiration = i64::try_from(expiration.as_millis()).unwrap_or(i64::MAX);
@@ -515,11 +520,12 @@ impl ProducerStateEntry {
 
     /// Returns the time from which the producer's inactivity is measured.
     ///
-    /// The batches below `old_end` were appended long enough ago to expire. If the producer has no later batch, this
-    /// ignores `last_seen`, which loading a snapshot resets. Otherwise every restart would keep the producer for
-    /// another period. A recent marker still keeps the producer, because it sets `last_timestamp`.
+    /// That is normally the later of `last_timestamp` and `last_seen`. But loading a snapshot resets `last_seen`, so
+    /// with an expiration of 24 hours and a restart every 12, no producer would ever expire. The batches below
+    /// `old_end` are known to have been appended long enough ago, so `last_seen` is ignored if the producer has no
+    /// later batch. A recent marker still keeps the producer, because it sets `last_timestamp`.
     fn last_active(&self, old_end: Option<Offset>) -> Timestamp {
-        let has_only_old_batches = self.recent_batches.last_offset() < old_end;
+        let has_only_old_batches = old_end.is_some_and(|end| self.recent_batches.are_all_below(end));
         match self.last_timestamp {
             Some(timestamp) if has_only_old_batches => timestamp,
             None if has_only_old_batches => Timestamp(i64::MIN),
@@ -581,6 +587,11 @@ impl RecentBatches {
 
     fn last_offset(&self) -> Option<Offset> {
         self.last().map(|batch| batch.last_offset)
+    }
+
+    /// Returns `true` if every batch ends below `offset`, or there is no batch.
+    fn are_all_below(&self, offset: Offset) -> bool {
+        self.last_offset().is_none_or(|last| last < offset)
     }
 
     fn below(&self, end: Offset) -> Self {
