@@ -155,8 +155,8 @@ impl PartitionCheckpoints {
         self.stage_all(&[(kind, offset)])
     }
 
-    /// Like [`Self::stage`], for checkpoints that may become durable in any order. In an unmanaged partition, they share
-    /// one sync of the directory.
+    /// Like [`Self::stage`], for checkpoints that may become durable in any order. In an unmanaged partition, they
+    /// share one sync of the directory.
     pub(crate) fn stage_all(&self, offsets: &[(CheckpointKind, Offset)]) -> Result<()> {
         match &self.owner {
             CheckpointOwner::Partition => {
