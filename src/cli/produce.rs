@@ -13,7 +13,7 @@ use crate::arguments::selection::Selector;
 use crate::arguments::settings;
 use crate::arguments::text::{Decoded, line_content, parse_name};
 use crate::backend::outcome::{Failure, Line, Outcome};
-use crate::backend::{Access, Location, Topic, Writer};
+use crate::backend::{Access, Backend, Location, Topic};
 use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::record_json::{self, InputRecord};
 use crate::output::{Output, plural};
@@ -87,10 +87,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     log.select(&arguments.selector)?;
     let topic = log.topic(&arguments.selector.topic)?;
     let interrupt = Interrupt::register()?;
-    let mut writer = log.writer(&topic.name)?;
-    let input = read_in_background(arguments.raw)?;
-    let mut outcome = send_input(arguments, &topic, &input, &mut *writer, &interrupt);
-    let finished = writer.finish(&interrupt, &mut outcome);
+    let Written { outcome, finished } = write_input(&mut *log, arguments, &topic, &interrupt)?;
 
     let topic = &topic.name;
     out.text(format_args!("wrote {} to {topic}", plural(outcome.acknowledged, "record")))?;
@@ -109,15 +106,18 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
 }
 
-/// Passes the lines of `input` to `writer`, until the input ends, a line fails, or the process is interrupted. Returns
-/// the results that are known by then.
-fn send_input(
-    arguments: &Arguments,
-    topic: &Topic,
-    input: &Receiver<Result<Vec<u8>>>,
-    writer: &mut dyn Writer,
-    interrupt: &Interrupt,
-) -> Outcome {
+struct Written {
+    /// The results of the records.
+    outcome: Outcome,
+    /// The result of the steps after the writes, such as closing the log.
+    finished: Result<()>,
+}
+
+/// Writes the lines of stdin, until the input ends, a line fails, or the process is interrupted. Then waits for the
+/// results.
+fn write_input(log: &mut dyn Backend, arguments: &Arguments, topic: &Topic, interrupt: &Interrupt) -> Result<Written> {
+    let mut writer = log.writer(&topic.name)?;
+    let input = read_in_background(arguments.raw)?;
     let mut outcome = Outcome::default();
     let mut line = Line { number: 1, earlier_records: 0 };
     let mut wait = interrupt::CHECK_INTERVAL;
@@ -128,7 +128,16 @@ fn send_input(
         match received {
             Ok(Ok(lines)) => {
                 for bytes in lines.split(|byte| *byte == b'\n') {
-                    send_line(prepare(arguments, topic, bytes), &mut line, writer, &mut outcome);
+                    match prepare(arguments, topic, bytes) {
+                        Ok(Some(record)) => {
+                            writer.send(line, record, &mut outcome);
+                            line.earlier_records += 1;
+                        }
+                        // A blank line.
+                        Ok(None) => {}
+                        Err(error) => outcome.fail(line, &*error),
+                    }
+                    line.number += 1;
                     if should_stop(&outcome) {
                         break;
                     }
@@ -144,21 +153,8 @@ fn send_input(
         // that the input is idle, and sends its records instead of waiting for a full request.
         wait = if is_idle { interrupt::CHECK_INTERVAL } else { Duration::ZERO };
     }
-    outcome
-}
-
-/// Sends the record of `line`, or notes why the line is invalid. Then advances `line`.
-fn send_line(record: Result<Option<InputRecord>>, line: &mut Line, writer: &mut dyn Writer, outcome: &mut Outcome) {
-    match record {
-        Ok(Some(record)) => {
-            writer.send(*line, record, outcome);
-            line.earlier_records += 1;
-        }
-        // A blank line.
-        Ok(None) => {}
-        Err(error) => outcome.fail(*line, &*error),
-    }
-    line.number += 1;
+    let finished = writer.finish(interrupt, &mut outcome);
+    Ok(Written { outcome, finished })
 }
 
 /// Reads stdin on another thread, because a blocked read cannot be interrupted.
