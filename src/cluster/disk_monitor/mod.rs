@@ -10,8 +10,7 @@
 //! - The node is *stalled* if an operation does not return, or if the executor's ordinary tasks have stopped running.
 //!   Heartbeats are [control tasks](Executor::spawn_control), which continue meanwhile.
 //! - A replica *hangs* if only its own operation does not return, while test writes pass. Just that replica gives up
-//! its
-//!   roles. The same may happen on every node, so fencing could stop all other partitions too.
+//!   its roles. The same may happen on every node, so fencing could stop all other partitions too.
 //!
 //! A disk whose operations do return, but are blocked most of the time, is *stalling*. The node only reports that in
 //! its heartbeats. The controller compares the nodes, and its *verdict* may declare one disk *slow*
