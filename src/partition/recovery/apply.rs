@@ -172,6 +172,7 @@ impl<'a> Applier<'a> {
         self.dir.sync_unless_creating()
     }
 
+    /// Moves all segments after the one at `torn` out of the log, because that segment has lost unsynced writes.
     fn cut_segments_after(&mut self, torn: Offset) -> Result<()> {
         let later = self.log.segments.split_off(self.log.segment_index(torn) + 1);
         let later_bases: Vec<_> = later.into_iter().map(|segment| segment.base_offset()).collect();
@@ -200,6 +201,7 @@ impl<'a> Applier<'a> {
         segment.truncate_bytes(position)
     }
 
+    /// Makes the pending segment at `base` the active one. The earlier segments are synced before it gets its name.
     fn adopt_pending(&mut self, base: Offset, len: u64) -> Result<()> {
         self.rewrite_and_sync(Offset::ZERO)?;
         self.dir.sync_directory()?;
@@ -209,6 +211,7 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
+    /// Saves `lost` as a finding, and starts a new segment after it, so that the lost offsets are not reused.
     fn skip_lost_offsets(&mut self, lost: &CorruptRange) -> Result<()> {
         let Range { start, end } = lost.offsets;
         self.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.offsets.start < start));
@@ -219,7 +222,8 @@ impl<'a> Applier<'a> {
         self.dir.sync_directory()
     }
 
-    /// Returns the new paths of the files that it has set aside.
+    /// Replaces a log that ends below its start offset with an empty one that starts there. The segments are not
+    /// deleted, but *quarantined*: kept under another name. Returns their new paths.
     fn restart_log(&mut self, obsolete: &[Offset]) -> Result<Vec<PathBuf>> {
         let dir = self.dir;
         let log = &mut self.log;
@@ -254,12 +258,16 @@ impl<'a> Applier<'a> {
     /// Merges the losses in `report` with the earlier findings, and saves them.
     fn save_findings(&self, report: &RecoveryReport) -> Result<()> {
         let tracker = &self.dir.corruption;
-        let active_base = Some(self.log.active().base_offset());
+        let active_base = self.log.active().base_offset();
         tracker.with_state(|state| {
             let findings = &mut state.findings;
             findings.replay_from = None;
             // Forget the ranges that were truncated from the end of the active segment.
-            findings.ranges.retain(|range| range.offsets.start < self.log.end || range.segment() < active_base);
+            findings.ranges.retain(|range| {
+                let is_in_active_segment = range.segment().is_some_and(|base| base >= active_base);
+                let was_truncated = is_in_active_segment && range.offsets.start >= self.log.end;
+                !was_truncated
+            });
             if self.dir.kind.reports_losses() {
                 findings.add_losses(report);
             }
@@ -298,7 +306,8 @@ impl<'a> Applier<'a> {
     /// Makes the segments durable. The records below `synced_end` are known to have been synced.
     ///
     /// After a failed fsync, later fsyncs only cover data that is written again. This always assumes such a failure,
-    /// because the previous process may have been unable to record it.
+    /// because the previous process may have been unable to record it. The bytes that may be unsynced are therefore
+    /// read and written back before the sync.
     fn rewrite_and_sync(&mut self, synced_end: Offset) -> Result<()> {
         let RecoveringLog { unsynced_from, recovery_point, .. } = self.log;
         for (index, segment) in self.log.segments.iter_mut().enumerate().skip(unsynced_from.segment) {
@@ -345,8 +354,11 @@ impl<'a> Applier<'a> {
             log.epochs.assign(epoch, log.end);
         }
         // The flags remember a trimmed epoch, so that it is never reused.
-        if previous.latest() > log.epochs.latest().max(log.flags.highest_epoch) {
-            log.flags.highest_epoch = previous.latest();
+        let highest_remembered = log.epochs.latest().max(log.flags.highest_epoch);
+        if let Some(latest) = previous.latest()
+            && highest_remembered.is_none_or(|remembered| remembered < latest)
+        {
+            log.flags.highest_epoch = Some(latest);
             dir.flags().write(log.flags)?;
         }
         if log.rebuilds_epochs && dir.is_offline() {

@@ -58,6 +58,10 @@ pub(crate) struct Evidence<'a> {
 }
 
 /// The records and segments that a partition must have.
+///
+/// Suppose that a process is killed without a reboot. The inventory says that the log is synced up to offset 90, and
+/// that the active segment starts at 100. Then `synced_end` is at least 90. All completed writes have survived, so
+/// `known_end` is 100. If the file of segment 100 is missing, it may have had records, so `end` is 101.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExpectedLog {
     pub(crate) log_start: Offset,
@@ -68,11 +72,13 @@ pub(crate) struct ExpectedLog {
     /// The offset below which a missing record is corruption. It exceeds `known_end` by one if a file with an unknown
     /// number of records is missing.
     pub(crate) end: Offset,
-    /// The offset from which a crash explains any damage, even if valid batches follow it.
+    /// The offset from which a crash explains any damage, even if valid batches follow it. It is `Offset::MAX` if no
+    /// write can have been lost.
     pub(crate) holes_possible_from: Offset,
     /// The offset ranges of the sealed segments that are missing or too short, although no crash explains that.
     pub(crate) incomplete: Vec<Range<Offset>>,
     /// The base offsets of the sealed segments that must end where the next file starts, even if the log has gaps.
+    /// They are mostly the files that are newer than the inventory, or have another size than it says.
     pub(crate) unrecorded_segments: Vec<Offset>,
     /// Whether the log has ever been compacted, or has had another offset gap.
     pub(crate) has_had_gaps: bool,
@@ -194,12 +200,18 @@ impl Evidence<'_> {
         }
         let has_existed = self.checkpoints.recovery_point.is_some();
         let is_directory_lost = has_existed && self.files.is_empty() && self.flags.is_none();
-        let active = self.inventory.active_base_offset();
         match self.writes {
             UnsyncedWrites::Survived | UnsyncedWrites::MayBeLost if is_directory_lost => Some(self.stored_log_start()),
-            UnsyncedWrites::Survived if self.last_file() < active => active.max(Some(self.stored_log_start())),
-            _ => None,
+            UnsyncedWrites::Survived => self.missing_active_segment().map(|base| base.max(self.stored_log_start())),
+            UnsyncedWrites::MayBeLost | UnsyncedWrites::None => None,
         }
+    }
+
+    /// Returns the base offset of the inventory's active segment, if neither it nor a later segment has a file.
+    fn missing_active_segment(&self) -> Option<Offset> {
+        let active = self.inventory.active_base_offset()?;
+        let has_file = self.last_file().is_some_and(|last| last >= active);
+        if has_file { None } else { Some(active) }
     }
 
     fn incomplete_segments(&self, end: Offset) -> Vec<Range<Offset>> {

@@ -94,7 +94,7 @@ impl JournalContents {
         stamp: &JournalStamp,
         open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
     ) -> Result<()> {
-        let mut has_loss = self.is_incomplete;
+        let mut keeps_stamp = self.is_incomplete;
         for SegmentEntries { base_offset, path, entries } in self.segments(stamp) {
             let opened = match open_file(base_offset) {
                 Some(file) => Ok(file),
@@ -105,7 +105,7 @@ impl JournalContents {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     if is_lost_active_segment(storage, &stamp.directory, base_offset)? {
                         set_aside(storage, stamp, &path, entries)?;
-                        has_loss = true;
+                        keeps_stamp = true;
                     }
                     continue;
                 }
@@ -118,7 +118,7 @@ impl JournalContents {
             write_and_sync(storage, &path, &*file, entries)
                 .map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
-        if has_loss {
+        if keeps_stamp {
             return Ok(());
         }
         stamp.remove(storage)
@@ -136,6 +136,7 @@ impl JournalContents {
                 }
                 result => result.map_err(|error| Error::io("open", &path, error))?,
             };
+            // A replay skips stale entries, which describe another version of the segment.
             if are_stale(storage, &path, &*file, entries)? {
                 continue;
             }
@@ -171,7 +172,10 @@ fn salvage(storage: &dyn Storage, path: &Path) -> io::Result<Bytes> {
 }
 
 /// Returns whether the missing segment at `base` was the active one, and a reboot has left its last records only in the
-/// journal. A segment that has a successor was synced, and recovery can tell its loss from its deletion by retention.
+/// journal.
+///
+/// A missing segment that has a successor needs no journal entries. It was synced, and recovery finds out by itself
+/// whether it was lost or deleted by retention.
 fn is_lost_active_segment(storage: &dyn Storage, directory: &Path, base: Offset) -> Result<bool> {
     let segments = files_with_suffix(&list(storage, directory)?, ".log");
     if segments.iter().any(|(other, _)| *other > base) {

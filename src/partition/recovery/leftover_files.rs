@@ -49,7 +49,7 @@ pub(crate) struct DirectoryContents {
     pub(crate) txn_index_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
     pub(crate) saved_tails: SavedTails,
-    /// The offset in the name of `synced-<offset>.taffrail`, or of the tier file.
+    /// An offset below which the log is synced, from the name of `synced-<offset>.taffrail` or `tier-*.taffrail`.
     pub(crate) synced_marker: Option<Offset>,
     /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(crate) has_flags: bool,
@@ -184,16 +184,7 @@ fn complete_interrupted_swap(
         return Ok(false);
     }
     replaced.extend(swaps.all.iter().map(|file| file.base));
-    // A single new segment that follows all others holds a shortened batch.
-    if let &[swap_base] = swaps.log_bases.as_slice()
-        && let Some((last_base, last_len)) = files_with_suffix(entries, ".log").into_iter().max()
-        && last_base < swap_base
-    {
-        let last_segment = open_segment(last_base, last_len)?;
-        let has_had_gaps =
-            dir.flags().read_or_unknown()?.has_gaps || dir.checkpoints.read_all()?.cleaned_offset.is_some();
-        batch_split::remove_original(last_segment, swap_base, /* contiguous */ !has_had_gaps)?;
-    }
+    remove_original_of_shortened_batch(dir, entries, &swaps, open_segment)?;
     swaps.remove_replaced_files(dir, entries)?;
     dir.sync_directory()?;
     swaps.rename_logs(dir)?;
@@ -204,6 +195,28 @@ fn complete_interrupted_swap(
         remove_swap_suffix(dir, index.name)?;
     }
     Ok(true)
+}
+
+/// If the swap comes from a truncation in the middle of a batch, removes that batch from the last segment.
+///
+/// Suppose that the log was truncated to offset 105, inside the batch `100..110`. The swap then consists of one new
+/// segment, which follows all others and holds the shortened batch. The last segment may still have the original.
+fn remove_original_of_shortened_batch(
+    dir: &PartitionDir,
+    entries: &[DirEntry],
+    swaps: &SwapFiles<'_>,
+    open_segment: OpenSegment<'_>,
+) -> Result<()> {
+    if let &[swap_base] = swaps.log_bases.as_slice()
+        && let Some((last_base, last_len)) = files_with_suffix(entries, ".log").into_iter().max()
+        && last_base < swap_base
+    {
+        let last_segment = open_segment(last_base, last_len)?;
+        let has_had_gaps =
+            dir.flags().read_or_unknown()?.has_gaps || dir.checkpoints.read_all()?.cleaned_offset.is_some();
+        batch_split::remove_original(last_segment, swap_base, /* contiguous */ !has_had_gaps)?;
+    }
+    Ok(())
 }
 
 /// The `.swap` files of a committed swap.

@@ -136,11 +136,15 @@ fn check_damage_is_not_legacy(dir: &PartitionDir) -> Result<()> {
 /// Verifies the part of the log that needs it, and deals with its invalid tail.
 fn verify_segments(planner: &mut Planner<'_>, applier: &mut Applier<'_>, has_active_txn_index: bool) -> Result<()> {
     let log = &mut applier.log;
+    // A log needs no sync if it is new, or seems to be as a clean shutdown left it. In that case, the planner gets a
+    // description of the last segment, from which it may conclude that no scan is necessary.
     let closed = if planner.needs_sync() { None } else { Some(log.describe_closed_segment(has_active_txn_index)?) };
+    // `replay_from` is set if the producer state must be derived again, which takes a scan in any case.
+    let looked_unchanged = closed.is_some() && log.replay_from.is_none();
     match planner.choose_verification(closed, log.replay_from) {
         Verification::None { end } => log.accept_clean_end(end),
         Verification::From(offset) => {
-            if closed.is_some() && log.replay_from.is_none() {
+            if looked_unchanged {
                 trace::warn!(log.dir, "active segment changed after a clean shutdown, running recovery");
             }
             let tail = log.scan_from(offset)?;
@@ -159,6 +163,7 @@ fn verify_segments(planner: &mut Planner<'_>, applier: &mut Applier<'_>, has_act
     }
 }
 
+/// Adds the pending segment at `base` to the log and scans it, or deletes it if it does not continue the log.
 fn recover_pending_segment(planner: &mut Planner<'_>, applier: &mut Applier<'_>, base: Offset, len: u64) -> Result<()> {
     let action = planner.plan_pending(applier.log.last_segment(), base, len);
     let is_adopted = matches!(action, TailAction::AdoptPending { .. });

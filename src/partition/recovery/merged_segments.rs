@@ -95,6 +95,10 @@ pub(crate) fn find_merges(
 
 /// Compares a segment with those of the `later` ones that it overlaps. Returns `None` if there are none, or if the
 /// overlap may be corruption.
+///
+/// Suppose that `0.log` ends with a batch that claims offset 50, and that `50.log` starts with an equal batch. A merge
+/// explains that. So does a corrupt base offset, if the producer has sent the same records repeatedly. The overlap
+/// counts as a merge if it has a second batch, or if `50.log` has no other batch with the same checksum.
 fn find_merge(
     storage: &dyn Storage,
     directory: &Path,
@@ -176,16 +180,17 @@ fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) 
     }
     let source_may_continue = originals.current.is_some() || originals.follows_corruption;
     let source_ends_later = source_may_continue && merged.current.is_none();
+    let is_fully_copied = !source_may_continue && !originals.has_corruption && originals.records == copied_records;
     let action = if source_ends_later {
         if unmatched_batches > 0 {
             // Each file has batches that the other lacks, so neither can replace the other.
             return Ok(None);
         }
         SourceAction::Keep
-    } else if source_may_continue || originals.has_corruption || originals.records != copied_records {
-        SourceAction::SetAside
-    } else {
+    } else if is_fully_copied {
         SourceAction::Delete
+    } else {
+        SourceAction::SetAside
     };
     Ok(Some(Overlap { batches: copied_batches + unmatched_batches, original_checksum, action }))
 }
@@ -304,8 +309,9 @@ pub(crate) fn swap_end_offset(
         batches.advance()?;
     }
     // A corrupt base offset that is too high is normally detected by a conflict with the next batch, but the last batch
-    // has no next batch. So if its offsets reach into a later segment, look for its original in that segment before
-    // trusting them.
+    // has no next batch. Suppose that its base offset has changed from 90 to 290. The swap would then seem to replace
+    // the segments 100 and 200 too. So if the batch reaches into a later segment, look for its original there. If that
+    // fails, the swap ends with the batch before.
     let Some(index) = segments.iter().rposition(|source| base < *source && *source <= last.header.last_offset()) else {
         return Ok(last.header.next_offset());
     };
@@ -357,7 +363,8 @@ impl<'a> ScannedFile<'a> {
         BatchReader::new(self.scan()?, &self.path)
     }
 
-    /// Returns the batches from some point below `offset` onwards.
+    /// Returns a reader that starts at the last index entry below `offset`, or earlier. It can thus return batches
+    /// below `offset` too.
     pub(super) fn batches_from(&self, offset: Offset) -> Result<BatchReader<'_>> {
         let mut scan = self.scan()?;
         // The index is only a hint, so an unreadable one counts as empty.

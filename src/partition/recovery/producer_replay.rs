@@ -90,7 +90,8 @@ impl<'a> ProducerReplay<'a> {
     }
 
     /// Returns the original of `retry`, if that is one of the last five batches that its producer wrote below `end`.
-    /// Replays more and more of the log before `end`, until those batches are known.
+    /// Replays more and more of the log before `end`, until those batches are known. With `end` at 100, for example, it
+    /// replays from offset 98, then from 96, 92, 84 and so on. A range that starts inside a batch grows to include it.
     pub(crate) fn find_original(&self, retry: &BatchHeader, end: Offset) -> Result<Option<DuplicateBatch>> {
         let mut start = Offset(end.0.saturating_sub(1));
         let mut skipped_bytes = 0;
@@ -111,6 +112,8 @@ impl<'a> ProducerReplay<'a> {
             if let Ok(Some(original)) = replayed.check_batch(retry, AppendOrigin::Client) {
                 return Ok(Some(original));
             }
+            // The original can still come up if `retry` precedes all replayed batches of its producer, and there are
+            // fewer than five of those.
             let may_find_more = start > self.log_start && replayed.end_of_unknown_batches(retry).is_some();
             if !may_find_more || skipped_bytes >= MAX_SKIPPED_BYTES {
                 return Ok(None);
@@ -156,8 +159,11 @@ impl<'a> ProducerReplay<'a> {
         Ok(skipped)
     }
 
-    /// Forgets each open transaction whose records are all deleted, if its marker may have been deleted too. Deleted
-    /// batches are never repaired, so nothing else would end it. If it is still open, it has no records to hide.
+    /// Forgets each open transaction whose records are all deleted, if its marker may have been deleted too.
+    ///
+    /// Suppose that a transaction's last batch is at offset 40, that its marker at 60 became corrupt, and that the log
+    /// now starts at 100. The replay has never seen the marker. Deleted batches are never repaired, so the transaction
+    /// would stay open for good. Forgetting it is safe even if it really is open, because it has no records to hide.
     ///
     /// `producers` is the state at `end`. Returns the markers that are assumed to be gone.
     pub(crate) fn forget_deleted_transactions(
@@ -189,8 +195,8 @@ impl<'a> ProducerReplay<'a> {
         // snapshot may lack some of them.
         let first_base = self.segments.first().map_or(range.end, |first| first.base_offset());
         let findings = self.dir.corruption.findings();
-        let mut suspects = findings.ranges.iter().filter_map(CorruptRange::segment).chain(findings.replay_from);
-        if range.start < first_base && suspects.any(|base| base < first_base) {
+        let mut corrupt_segments = findings.ranges.iter().filter_map(CorruptRange::segment).chain(findings.replay_from);
+        if range.start < first_base && corrupt_segments.any(|base| base < first_base) {
             return Ok(true);
         }
         // Otherwise, the state lacks a batch only if the valid batches leave a gap in `range`.
@@ -246,6 +252,7 @@ pub(super) fn report_corruption(
     }
 }
 
+/// Describes `corruption` as a finding. `was_durable` is set unless all of its offsets are below `needed_from`.
 fn corrupt_range(reader: &SegmentReader, corruption: SegmentCorruption, needed_from: Offset) -> CorruptRange {
     let SegmentCorruption { position, offsets, reason } = corruption;
     let was_durable = offsets.start.max(needed_from) < offsets.end;

@@ -3,8 +3,8 @@
 //! There are two kinds of scan:
 //!
 //! - *Verifying* a segment also rebuilds its indexes, and finds where the log ends. This covers the segments that may
-//!   have unsynced data, except for the start of the first one if an *index checkpoint* confirms it. Such a checkpoint
-//!   records that the segment's indexes are valid up to an offset.
+//!   have unsynced data, except for the *prefix* of the first one: the leading batches that an *index checkpoint*
+//!   covers. Such a checkpoint records that the segment's indexes are valid up to an offset.
 //! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
 //!   and the first of those segments. See [`ProducerReplay`].
 //!
@@ -472,7 +472,7 @@ impl BatchReplayer<'_> {
     fn check_epoch(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
         let Some(found) = header.leader_epoch() else { return Ok(()) };
         let base = header.base_offset();
-        if self.rebuilds_epochs && Some(found) > self.epochs.latest() {
+        if self.rebuilds_epochs && self.epochs.latest().is_none_or(|latest| latest < found) {
             self.epochs.assign(found, base);
         }
         match self.epochs.epoch_for_offset(base).or_else(|| self.epochs.epoch_for_offset(header.last_offset())) {
@@ -529,7 +529,6 @@ impl<'a> RecoveringLog<'a> {
         let (snapshot_offset, mut producers) =
             replay.load_snapshot(&mut self.snapshots, max_snapshot_offset, self.high_watermark)?;
         for index in self.segment_index(snapshot_offset)..readers.len() {
-            let Some(segment) = self.segments.get_mut(index) else { break };
             let Some(reader) = readers.get(index) else { break };
             let is_active = index + 1 == readers.len();
             if is_active && snapshot_offset < reader.base_offset() && reader.base_offset() <= end {
@@ -540,28 +539,36 @@ impl<'a> RecoveringLog<'a> {
             if !self.flags.has_transactions {
                 continue;
             }
-            // The index must have every abort that the replay has found. It may normally have further entries, because
-            // a replay cannot find an abort whose marker is lost. If the whole segment was replayed, further entries
-            // are rejected in two cases: the index is damaged, or it has no checksum and no corrupt batch can have held
-            // their markers.
-            let is_replayed = (snapshot_offset..end).contains(&reader.base_offset());
-            let is_unconfirmed = !self.txn_checksums.contains(reader.base_offset()) && !reader.is_corrupt();
-            let is_correct = if is_replayed && (is_unconfirmed || self.txn_checksums.needs_rebuild(reader)?) {
-                has_only(reader, &aborted)?
-            } else {
-                is_indexed(reader, &aborted)?
-            };
-            if !is_correct {
+            let is_fully_replayed = (snapshot_offset..end).contains(&reader.base_offset());
+            if !self.is_txn_index_correct(reader, &aborted, is_fully_replayed)? {
                 trace::warn!(self.dir, path = &reader.path(), "rebuilding transaction index from the log");
                 // The replay has not seen the aborts before the snapshot, so keep their entries.
                 let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
                 entries.extend(aborted);
-                segment.rebuild_txn_index(&entries)?;
+                self.segments[index].rebuild_txn_index(&entries)?;
             }
         }
         self.flags.has_transactions |= !producers.open_transactions().is_empty();
         self.producers = producers;
         Ok(())
+    }
+
+    /// Compares a segment's transaction index with the transactions that a replay has found to be `aborted` in it.
+    ///
+    /// The index must have all of them. It may normally have further entries, because a replay cannot find an abort
+    /// whose marker is lost, or lies in a part of the segment that was not replayed.
+    fn is_txn_index_correct(
+        &self,
+        reader: &SegmentReader,
+        aborted: &[AbortedTransaction],
+        is_fully_replayed: bool,
+    ) -> Result<bool> {
+        // Without a checksum, only a corrupt batch could explain an entry whose marker the replay has not seen.
+        let cannot_explain_extras = !self.txn_checksums.contains(reader.base_offset()) && !reader.is_corrupt();
+        // An index that is corrupt, or contradicts its checksum, is not trusted with further entries either.
+        let rejects_extras =
+            is_fully_replayed && (cannot_explain_extras || self.txn_checksums.needs_rebuild(reader)?);
+        if rejects_extras { has_only(reader, aborted) } else { is_indexed(reader, aborted) }
     }
 
     /// Returns the base offset of the first segment whose transaction index needs rebuilding. A segment that starts

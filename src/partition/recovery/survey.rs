@@ -32,8 +32,10 @@ use crate::util::trace;
 pub(super) struct Survey {
     pub(super) path: PathBuf,
     pub(super) cause: RecoveryCause,
-    /// Whether the clean-shutdown file covered this directory. It does not cover one that had to be created again.
+    /// Whether the clean-shutdown file covered this particular directory. `cause` can be `CleanShutdown` although this
+    /// is `false`: the log was shut down cleanly, but the partition's directory was lost and has been created again.
     pub(super) was_closed: bool,
+    /// Whether the writes that were not synced can have been lost.
     pub(super) writes: UnsyncedWrites,
     /// Whether `sync-failed.taffrail` exists.
     pub(super) has_failed_sync: bool,
@@ -47,8 +49,9 @@ pub(super) struct Survey {
     pub(super) inventory: Inventory,
     pub(super) expected: ExpectedLog,
     pub(super) segments: SegmentLayout,
-    /// After a crash, the start of the segment that contains the recovery point, as far as it is below that point and
-    /// an index checkpoint confirms it.
+    /// After a crash, the leading batches of one segment that need no scan, because they are synced and an index
+    /// checkpoint covers them. For example, let the recovery point be 180, in the segment that starts at 100. With an
+    /// index checkpoint at 160, these are the batches at the offsets `100..160`.
     pub(super) synced_prefix: Option<IndexedPrefix>,
     /// The base offset of the first sealed segment that has lost unsynced writes.
     pub(super) torn_segment: Option<Offset>,
@@ -119,35 +122,39 @@ impl Survey {
             dir.findings_store().load(requires_findings)?;
         }
         let inventory = read_inventory(dir, contents, cause)?;
+        let has_failed_sync = contents.has_failed_sync;
         let writes = match cause {
             RecoveryCause::Reopen => UnsyncedWrites::MayBeLost,
-            RecoveryCause::CleanShutdown | RecoveryCause::Crash => {
-                let was_clean = cause == RecoveryCause::CleanShutdown;
-                UnsyncedWrites::new(storage, &inventory, was_clean, contents.has_failed_sync)
+            RecoveryCause::CleanShutdown => {
+                UnsyncedWrites::new(storage, &inventory, /* clean */ true, has_failed_sync)
             }
+            RecoveryCause::Crash => UnsyncedWrites::new(storage, &inventory, /* clean */ false, has_failed_sync),
         };
         let expected = ExpectedLog::new(&Evidence {
             files: &contents.segment_files,
             inventory: &inventory,
             checkpoints,
+            // The metadata log and tiered partitions also record a synced offset in the name of a file.
             synced_marker: contents.synced_marker,
             flags: flags.value(),
             findings: &dir.corruption.findings(),
             writes,
             is_replica: dir.kind == PartitionKind::Replica,
         });
-        let is_first_open_of_existing = contents.has_flags && cause != RecoveryCause::Reopen;
+        // The shared checkpoint matters only to a partition that an earlier run has opened, which its flags file shows.
+        // A reopen does not report the checkpoint a second time.
+        let reports_shared_checkpoint = contents.has_flags && cause != RecoveryCause::Reopen;
         let mut survey = Self {
             path: dir.path.clone(),
             cause,
             was_closed,
             writes,
-            has_failed_sync: contents.has_failed_sync,
+            has_failed_sync,
             journal: JournalStatus::of(dir, contents, &inventory),
             flags,
             checkpoints,
             corrupt_checkpoints: dir.checkpoints.corrupt_own_files(),
-            corrupt_shared_checkpoint: if is_first_open_of_existing {
+            corrupt_shared_checkpoint: if reports_shared_checkpoint {
                 dir.checkpoints.corrupt_shared_file()
             } else {
                 None
@@ -163,7 +170,9 @@ impl Survey {
         };
 
         let segments = survey.segments.open_existing(opener)?;
-        if survey.has_newer_last_epoch(&segments)? {
+        if let Some(segment) = survey.segment_for_epoch_check(&segments)
+            && survey.lacks_last_epoch_of(segment)?
+        {
             survey.completed_epochs = complete_epochs(dir, &segments, &survey.epochs)?;
         }
         if !was_closed {
@@ -213,25 +222,32 @@ impl Survey {
         Ok(None)
     }
 
-    /// Returns whether the last batch has a later epoch than the stored ones. Returns `false` without reading it if the
-    /// scan is going to check its epoch, or to rebuild all epochs.
-    fn has_newer_last_epoch(&self, segments: &[Segment]) -> Result<bool> {
-        if self.flags == StoredFlags::Missing || self.epochs.latest().is_none() {
-            return Ok(false);
+    /// Returns the segment with the log's last batch, if the survey must compare that batch's leader epoch with the
+    /// stored epochs. Returns `None` if the log has no batch, or if the scan is going to take care of the epochs.
+    fn segment_for_epoch_check<'s>(&self, segments: &'s [Segment]) -> Option<&'s Segment> {
+        let scan_rebuilds_epochs = self.flags == StoredFlags::Missing || self.epochs.latest().is_none();
+        if scan_rebuilds_epochs {
+            return None;
         }
-        let Some(last) = segments.iter().rfind(|segment| segment.size() > 0) else { return Ok(false) };
-        let mut later_bases = self.segments.current.iter().map(|(base, _)| *base);
-        let next_base = later_bases.find(|base| *base > last.base_offset());
+        let last = segments.iter().rfind(|segment| segment.size() > 0)?;
+        let mut bases = self.segments.current.iter().map(|(base, _)| *base);
+        let next_base = bases.find(|base| *base > last.base_offset());
         let ends_by_recovery_point = next_base.is_some_and(|base| base <= self.recovery_point());
-        if !self.was_closed && !ends_by_recovery_point {
-            return Ok(false);
-        }
-        Ok(last.reader().last_epoch()? > self.epochs.latest())
+        // The scan follows a crash, and starts in the segment that contains the recovery point.
+        let scan_reaches_last_batch = !self.was_closed && !ends_by_recovery_point;
+        if scan_reaches_last_batch { None } else { Some(last) }
+    }
+
+    /// Returns whether the last batch of `segment` has a later leader epoch than all stored ones.
+    fn lacks_last_epoch_of(&self, segment: &Segment) -> Result<bool> {
+        let Some(epoch) = segment.reader().last_epoch()? else { return Ok(false) };
+        Ok(self.epochs.latest().is_none_or(|stored| stored < epoch))
     }
 }
 
 impl RecoveryCause {
     fn of(opener: &SegmentOpener<'_>, contents: &DirectoryContents, was_closed: bool) -> Self {
+        // A directory that was lost and created again has neither segments nor flags.
         let is_empty = contents.segment_files.is_empty() && !contents.has_flags;
         if opener.is_reopen() {
             Self::Reopen
@@ -277,6 +293,7 @@ impl SegmentLayout {
                 missing.push(offsets.start);
             }
         }
+        // The last segment that starts at or below the log start offset contains it. All earlier ones are obsolete.
         let obsolete_count = current.partition_point(|(base, _)| *base <= expected.log_start).saturating_sub(1);
         let mut obsolete: Vec<_> = current.drain(..obsolete_count).map(|(base, _)| base).collect();
         obsolete.retain(|base| !missing.contains(base));

@@ -237,7 +237,8 @@ impl<'a> Planner<'a> {
             lost_offsets: None,
             possible_loss: PossibleLoss::None,
         };
-        // A file with an unknown number of records is missing. The node detects a lost directory by itself.
+        // `end` exceeds `known_end` only if a file with an unknown number of records is missing. If the flags are
+        // missing too, the whole directory was lost, which the node detects by itself.
         if survey.expected.end > survey.expected.known_end && survey.flags != StoredFlags::Missing {
             planner.suspect(PossibleLoss::Unsynced);
         }
@@ -465,6 +466,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Notes what may have been lost with the invalid `tail`.
+    ///
+    /// Suppose that the valid batches end at offset 100, which is also the expected end, and that the process was
+    /// killed. A partly written batch then means no loss, because the kill explains it. Damage that no interrupted
+    /// write explains may have hit acknowledged records, so the expected end rises to 101, except on a replica.
     fn estimate_loss(&mut self, segment: LastSegment, tail: &InvalidTail) {
         if tail.reason == Corruption::Unreadable {
             // The number of records is unknown, but each takes at least one byte.
@@ -614,7 +619,7 @@ impl Planner<'_> {
     fn may_list_lost_data(&self, report: &RecoveryReport, active_base: Offset) -> bool {
         let survived_crash = self.survey.writes == UnsyncedWrites::Survived && report.is_intact();
         let has_all_writes = !self.needs_sync() || survived_crash;
-        // An empty active segment can be missing without any loss.
+        // An empty active segment can be missing without any loss. An inventory that lists no segment (`None`) passes.
         let has_all_segments = self.survey.inventory.active_base_offset() <= Some(active_base);
         !has_all_writes || !has_all_segments
     }
@@ -636,7 +641,8 @@ impl Planner<'_> {
         }
     }
 
-    /// A checkpoint beyond the log `end` would make new records count as compacted or committed.
+    /// Lowers the checkpoints that are beyond the log `end`, because they would make new records count as compacted or
+    /// committed. An absent checkpoint (`None`) is never beyond it.
     fn plan_checkpoints(&self, end: Offset, actions: &mut Vec<EndAction>) {
         let checkpoints = self.survey.checkpoints;
         if checkpoints.cleaned_offset > Some(end) {
