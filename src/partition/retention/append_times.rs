@@ -67,7 +67,8 @@ struct State {
     next_sample: MonotonicTime,
     /// The end of the records that the file covers.
     stored_end: Offset,
-    /// The wall-clock time of the monotonic clock's origin, as of the last write of the file in this run.
+    /// The wall-clock time at which the monotonic clock read zero, as of the last write of the file in this run. If
+    /// that time comes out differently later, the wall clock has jumped.
     stored_origin: Option<Timestamp>,
 }
 
@@ -221,9 +222,11 @@ impl AppendTimes {
         let is_behind = self.clock_monitor.period_behind().is_ongoing();
         let is_confirmed = self.clock_monitor.is_confirmed(now.monotonic);
         let mut state = self.state.lock();
+        // A sample must not get its final time from a wall clock that is behind, or its records would seem too old.
         if !is_behind {
             state.settle(now);
         }
+        // If the clock has jumped back by mistake, correct times seem to be in the future. So wait for confirmation.
         if is_confirmed {
             state.correct_future_times(now);
         }
@@ -288,21 +291,15 @@ impl AppendTimes {
         let corrected: Vec<_> = stored.iter().map(|&(end, time)| (end, behind.correct_append_time(time))).collect();
         // Corrected times must be stored again, because the monitor remembers only the latest period in which the
         // clock was behind.
-        let stored_end = stored.last().filter(|_| corrected == stored).map_or(Offset::ZERO, |(end, _)| *end);
+        let stored_end = match stored.last() {
+            Some(&(end, _)) if corrected == stored => end,
+            _ => Offset::ZERO,
+        };
         let times = add_modification_times(corrected, &view, behind);
 
         let mut state = self.state.lock();
         let Some(unloaded_end) = state.unloaded_end.take() else { return };
-        let mut samples: Vec<Sample> = Vec::new();
-        for (end, time) in times {
-            let end = end.min(unloaded_end);
-            if samples.last().is_none_or(|last| last.end < end) {
-                samples.push(Sample { end, monotonic: self.opened_at, wall: (time != UNKNOWN).then_some(time) });
-            }
-        }
-        let loaded_end = samples.last().map(|last| last.end);
-        samples.extend(state.samples.iter().filter(|sample| Some(sample.end) > loaded_end));
-        state.samples = samples;
+        state.prepend_earlier_runs(times, unloaded_end, self.opened_at);
         state.stored_end = stored_end.min(unloaded_end);
         state.thin(Now { monotonic: now.monotonic, wall });
     }
@@ -319,7 +316,8 @@ impl AppendTimes {
         };
         let mut times = Vec::new();
         for sample in decode(&content) {
-            // The records after the end of the sample's epoch may have replaced those that the sample described.
+            // The records after the end of the sample's epoch may have replaced those that the sample described. If a
+            // sample of epoch 3 ends at offset 250, but epoch 4 starts at 200, the sample applies only below 200.
             let epoch_end = match end_offset_for(&view.epochs, sample.epoch, log_end) {
                 Some((_, epoch_end)) => epoch_end,
                 None if view.epochs.is_empty() => log_end,
@@ -337,6 +335,25 @@ impl State {
         if self.samples.last().is_none_or(|last| last.end < end) {
             self.samples.push(Sample { end, monotonic, wall: None });
         }
+    }
+
+    /// Puts samples for the records of earlier runs, which end at `unloaded_end`, before the samples of this run.
+    fn prepend_earlier_runs(
+        &mut self,
+        times: Vec<(Offset, Timestamp)>,
+        unloaded_end: Offset,
+        opened_at: MonotonicTime,
+    ) {
+        let mut samples: Vec<Sample> = Vec::new();
+        for (end, time) in times {
+            let end = end.min(unloaded_end);
+            if samples.last().is_none_or(|last| last.end < end) {
+                samples.push(Sample { end, monotonic: opened_at, wall: (time != UNKNOWN).then_some(time) });
+            }
+        }
+        let loaded_end = samples.last().map(|last| last.end);
+        samples.extend(self.samples.iter().filter(|sample| loaded_end.is_none_or(|end| sample.end > end)));
+        self.samples = samples;
     }
 
     /// Forgets the records from `end` on, so that those which replace them do not inherit their age.
@@ -370,7 +387,7 @@ impl State {
     /// from a clock that was ahead, and has since been corrected.
     fn correct_future_times(&mut self, now: Now) {
         let limit = now.wall.latest + JUMP_CONFIRMATION;
-        for sample in self.samples.iter_mut().filter(|sample| sample.wall > Some(limit)) {
+        for sample in self.samples.iter_mut().filter(|sample| sample.wall.is_some_and(|wall| wall > limit)) {
             sample.wall = Some(now.wall.latest - now.monotonic.since(sample.monotonic));
             self.stored_end = Offset::ZERO;
             self.next_sample = now.monotonic;
@@ -387,16 +404,18 @@ impl State {
     /// Removes samples down to [`MAX_SAMPLES`], starting where that changes the ages by the smallest fraction.
     fn thin(&mut self, now: Now) {
         while self.samples.len() > MAX_SAMPLES {
-            let mut best = (f64::INFINITY, 1);
+            let mut smallest_error = f64::INFINITY;
+            let mut least_useful = 1;
             for (index, [previous, _, next]) in self.samples.array_windows().enumerate() {
                 // Without the middle sample, records as old as `previous` would count from `next`.
                 let next_age = next.age(now);
                 let error = previous.age(now).saturating_sub(next_age).div_duration_f64(next_age + SAMPLE_INTERVAL);
-                if error < best.0 {
-                    best = (error, index + 1);
+                if error < smallest_error {
+                    smallest_error = error;
+                    least_useful = index + 1;
                 }
             }
-            self.samples.remove(best.1);
+            self.samples.remove(least_useful);
         }
     }
 }
@@ -419,7 +438,7 @@ fn add_modification_times(
         let Some(end) = view.next_base(index) else { break };
         let upper_bound = match first {
             Some((first_end, first_time)) if end < first_end => first_time,
-            _ if Some(end) > last_end => Timestamp(i64::MAX),
+            _ if last_end.is_none_or(|last_end| end > last_end) => Timestamp(i64::MAX),
             _ => continue,
         };
         if let Some(time) = last_write(segment) {

@@ -6,6 +6,9 @@
 //!   once a run that starts an hour later reads a time that is no earlier.
 //! - A node of a cluster reads its own wall clock only while that agrees with the median of all nodes.
 //!
+//! For example, suppose that the wall clock jumps from Monday to Friday. For the next hour, the trusted time stays on
+//! Monday, so no record expires because of the jump. If the clock is corrected within that hour, nothing was lost.
+//!
 //! `clock.taffrail` carries this from one run to the next. It is one checksummed frame (see
 //! `storage::checkpoint::framed`):
 //!
@@ -64,8 +67,16 @@ struct State {
     /// `None` before the first reading of the source.
     detector: Option<JumpDetector>,
     behind: PeriodBehind,
-    /// What this run has last written to the file, and when.
-    stored: Option<(ClockCheckpoint, PeriodBehind, MonotonicTime)>,
+    /// `None` until this run has written the file.
+    last_write: Option<LastWrite>,
+}
+
+/// What was written to the file, and when.
+#[derive(Clone, Copy, Debug)]
+struct LastWrite {
+    checkpoint: ClockCheckpoint,
+    behind: PeriodBehind,
+    at: MonotonicTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +91,7 @@ impl ClockMonitor {
     pub(crate) fn new(directory: &Path, source: TimeSource, now: ClockReading) -> Self {
         let previous_run = PreviousRun::Unknown;
         let behind = PeriodBehind::default();
-        let state = State { source, opened_at: now.monotonic, previous_run, detector: None, behind, stored: None };
+        let state = State { source, opened_at: now.monotonic, previous_run, detector: None, behind, last_write: None };
         Self { directory: directory.to_path_buf(), state: Mutex::new(state), latest: AtomicI64::new(now.wall.0) }
     }
 
@@ -112,7 +123,7 @@ impl ClockMonitor {
         let has_fallen_behind = self.period_behind().is_ongoing() && !stored_behind.is_ongoing();
         if has_fallen_behind && let Err(error) = self.store(storage, now) {
             trace::warn!(self.directory, error = &error, "failed to write {FILE_NAME}");
-            self.state.lock().stored = None;
+            self.state.lock().last_write = None;
         }
     }
 
@@ -124,8 +135,10 @@ impl ClockMonitor {
     pub(super) fn is_confirmed(&self, now: MonotonicTime) -> bool {
         let state = self.state.lock();
         let Some(current) = state.checkpoint(now) else { return false };
-        let resumed = state.previous_checkpoint().trusted + now.since(state.opened_at);
-        current.jump_ms == 0 || is_behind(resumed, current.trusted)
+        // The trusted time gets ahead of the monotonic clock only through a confirmed forward jump.
+        let trusted_without_jumps = state.previous_checkpoint().trusted + now.since(state.opened_at);
+        let has_confirmed_forward_jump = is_behind(trusted_without_jumps, current.trusted);
+        current.jump_ms == 0 || has_confirmed_forward_jump
     }
 
     /// Sets the time on which the nodes of the cluster agree at `now`.
@@ -142,10 +155,7 @@ impl ClockMonitor {
         let after = state.detector.as_ref().map_or(0, JumpDetector::unconfirmed_ms);
         self.latest.store(bounds.latest.0, Ordering::Relaxed);
         drop(state);
-        // Warn only about a new jump. At the first reading, a forward jump is just the time since the previous run. A
-        // confirmation also changes the unconfirmed amount, but moves it towards zero.
-        let jump_ms = before.map_or(after.min(0), |before| after.saturating_sub(before));
-        if jump_ms.unsigned_abs() > MAX_DRIFT_MS && after.unsigned_abs() > before.unwrap_or(0).unsigned_abs() {
+        if let Some(jump_ms) = new_jump_ms(before, after) {
             trace::warn!(
                 self.directory,
                 "the wall clock jumped by {jump_ms} ms; retention follows it if the jump lasts"
@@ -165,9 +175,9 @@ impl ClockMonitor {
         self.observe(now);
         let state = self.state.lock();
         let Some(current) = state.checkpoint(now.monotonic) else { return false };
-        let Some((stored, behind, stored_at)) = state.stored else { return true };
-        let has_jumped = stored.jump_ms.abs_diff(current.jump_ms) > MAX_DRIFT_MS || behind != state.behind;
-        has_jumped || now.monotonic.since(stored_at) >= STORE_INTERVAL
+        let Some(last) = state.last_write else { return true };
+        let has_jumped = last.checkpoint.jump_ms.abs_diff(current.jump_ms) > MAX_DRIFT_MS;
+        has_jumped || last.behind != state.behind || now.monotonic.since(last.at) >= STORE_INTERVAL
     }
 
     /// Writes the file, unless the disk is full. The caller must keep the directory locked.
@@ -186,7 +196,7 @@ impl ClockMonitor {
         let mut state = self.state.lock();
         let Some(checkpoint) = state.checkpoint(now.monotonic) else { return Ok(()) };
         let behind = state.behind;
-        state.stored = Some((checkpoint, behind, now.monotonic));
+        state.last_write = Some(LastWrite { checkpoint, behind, at: now.monotonic });
         drop(state);
         // A sync is normally unnecessary, because a power loss that restores the previous file only makes records
         // younger. But if the next run did not learn that the clock was behind, records would become too old.
@@ -201,11 +211,13 @@ impl State {
         let reading = match self.source {
             TimeSource::OwnClock => WallBounds::exactly(now.wall),
             TimeSource::Cluster(Some((time, received_at))) => {
-                // A thread that the disk has blocked may have read the clock long before the answer arrived.
+                // Shift the answer from its arrival to `now`. That can be a shift backwards, because a thread that the
+                // disk has blocked may have read the clock long before the answer arrived.
                 let time = time.after(now.monotonic.since(received_at)).before(received_at.since(now.monotonic));
                 // The answer was on its way for a while, so a correct clock is more exact.
                 if time.agrees_with(now.wall) { WallBounds::exactly(now.wall) } else { time }
             }
+            // Until the controller answers, only the monotonic clock advances the trusted time.
             TimeSource::Cluster(None) => {
                 let earliest = self.previous_checkpoint().trusted + now.monotonic.since(self.opened_at);
                 return WallBounds { earliest, latest: earliest.max(now.wall) };
@@ -248,6 +260,19 @@ impl State {
     fn checkpoint(&self, now: MonotonicTime) -> Option<ClockCheckpoint> {
         self.detector.as_ref().map(|detector| detector.checkpoint(now))
     }
+}
+
+/// Returns the size of the jump that a clock reading has revealed, if any. `before` and `after` are the unconfirmed
+/// milliseconds before and after that reading. `before` is `None` at the first reading.
+fn new_jump_ms(before: Option<i64>, after: i64) -> Option<i64> {
+    let jump_ms = match before {
+        Some(before) => after.saturating_sub(before),
+        // At the first reading, a forward jump is just the time since the previous run.
+        None => after.min(0),
+    };
+    // A confirmation also changes the unconfirmed amount, but moves it towards zero.
+    let has_grown = after.unsigned_abs() > before.unwrap_or(0).unsigned_abs();
+    if jump_ms.unsigned_abs() > MAX_DRIFT_MS && has_grown { Some(jump_ms) } else { None }
 }
 
 /// Returns whether `time` is earlier than `expected` by more than a drift.

@@ -123,7 +123,8 @@ impl PartitionRetention {
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         let view = self.published.view();
-        // The predicate ran without locks, so delete only the leading segments that have not changed since.
+        // The predicate ran without locks, so delete only the leading segments that have not changed since: each must
+        // be the same file at the same index, with the offsets and the size that the predicate has seen.
         let mut count = 0;
         for summary in self.deletable_segments(&view, self.published.log_end()) {
             let Some(old_segment) = old_view.segments.get(count) else { break };
@@ -318,7 +319,8 @@ impl PartitionRetention {
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
         let mut deleted = Vec::new();
         for (summary, &reason) in summaries.iter().zip(reasons) {
-            if Some(summary.base_offset) >= first_kept {
+            let is_gone = first_kept.is_some_and(|first_kept| summary.base_offset < first_kept);
+            if !is_gone {
                 break;
             }
             let SegmentSummary { base_offset, end_offset, bytes, .. } = *summary;
@@ -407,8 +409,8 @@ impl PartitionRetention {
         if starts_inside_segment && deletion.start > self.flusher.state().synced_offset() {
             self.flusher.flush()?;
         }
-        // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
-        // that never synced it.
+        // The producer snapshot takes the place of the deleted batches. Sync it even if it is not listed as unsynced,
+        // because it may come from a previous process that never synced it.
         if let Some(offset) = deletion.snapshot {
             let outcome = snapshot_files::sync_if_intact(&self.dir, offset)?;
             if outcome == SnapshotSync::Missing {
@@ -420,7 +422,13 @@ impl PartitionRetention {
         } else if deletion.snapshot.is_some() {
             self.dir.sync_directory()?;
         }
-        if let Err(error) = self.dir.checkpoints.write(CheckpointKind::LogStart, deletion.start) {
+        self.checkpoint_log_start(deletion.start, previous_start)
+    }
+
+    /// Durably sets the log start checkpoint to `start`. After an error, the checkpoint is still `previous_start`, or
+    /// else the partition is poisoned.
+    fn checkpoint_log_start(&self, start: Offset, previous_start: Offset) -> Result<()> {
+        if let Err(error) = self.dir.checkpoints.write(CheckpointKind::LogStart, start) {
             if left_unchanged(&error) {
                 return Err(error);
             }

@@ -178,6 +178,10 @@ pub(crate) fn deletable(
 
 /// Selects the segments to delete. `total_bytes` is the size of all of `segments`. `age_below` returns the age of
 /// the last record below an offset.
+///
+/// Suppose that the log has four segments of 100 bytes, and that `retention.bytes` is 250. Only the first is deleted,
+/// because deleting the second would leave 200 bytes. If a group has not read the first, and the hold allows 400 bytes
+/// or more, nothing is deleted.
 pub(crate) fn plan(
     segments: impl ExactSizeIterator<Item = SegmentSummary>,
     total_bytes: u64,
@@ -189,9 +193,10 @@ pub(crate) fn plan(
     let mut remaining_bytes = total_bytes;
     for segment in deletable(segments, limits) {
         // Deleting by size never takes the log below `retention.bytes`.
+        let is_surplus = policy.max_bytes.is_some_and(|max| remaining_bytes >= max.saturating_add(segment.bytes));
         let mut reason = if segment.end_offset <= limits.log_start {
             DeletionReason::BelowLogStart
-        } else if policy.max_bytes.is_some_and(|max_bytes| remaining_bytes >= max_bytes.saturating_add(segment.bytes)) {
+        } else if is_surplus {
             DeletionReason::Size
         } else if policy.max_age.is_some_and(|max_age| age_below(segment.end_offset) > max_age) {
             DeletionReason::Age

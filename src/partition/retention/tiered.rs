@@ -3,7 +3,8 @@
 //!
 //! The *manifest* is the object that lists a partition's uploaded objects. Retention treats each of its entries below
 //! the local log start offset as one more segment, called a *remote span*. The *tier file* is the local file that
-//! records where the log starts, and how far it is uploaded.
+//! records where the log starts, and how far it is uploaded. The *local retention* is the size and age up to which
+//! segments stay on the disk.
 
 use std::time::Duration;
 
@@ -52,6 +53,7 @@ impl<'a> TieredRetention<'a> {
         if local.flusher.needs_flush() {
             skip_if_disk_full(local.flusher.flush())?;
         }
+        // The plan starts with the remote spans, whose reasons stay in `reasons`.
         let mut local_reasons = reasons.split_off(remote.len().min(reasons.len()));
         let mut start = local.published.view().log_start();
         let mut deleted = Vec::new();
@@ -121,14 +123,18 @@ impl<'a> TieredRetention<'a> {
 
         // Request an early upload only for sealed segments. Including the active one would make every object small.
         let sealed_count = count.min(summaries.len().saturating_sub(1));
-        let wanted = end_of(&summaries[..sealed_count]);
-        self.local.dir.tier.with_state(|state| state.requests.upload_for_space = wanted);
-        let end = end_of(&self.evictable_segments(end_of(&summaries[..count]))?);
+        let upload_end = end_of(&summaries[..sealed_count]);
+        self.local.dir.tier.with_state(|state| state.requests.upload_for_space = upload_end);
+
+        // Of the segments that exceed the local retention, only the uploaded ones can be evicted now.
+        let excess_end = end_of(&summaries[..count]);
+        let end = end_of(&self.evictable_segments(excess_end)?);
         self.local.dir.tier.with_state(|state| state.requests.eviction = state.requests.eviction.max(end));
         self.save_tier()
     }
 
-    /// Returns the limits for evicting the segments below `end`.
+    /// Returns the limits for evicting the segments below `end`. Eviction reuses the rules for deletion, which keep
+    /// everything from `high_watermark` on, so that field holds the offset at which eviction must stop.
     fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
         let is_compacted = self.local.lock_writer()?.settings().is_compacted();
         Ok(DeletionLimits {
@@ -193,12 +199,12 @@ impl PartitionRetention {
         self.health.check_writable()?;
         let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
         self.pending_deletes().prune();
-        // A failed eviction must not keep retention from freeing space.
-        let evicted = tiered.apply_local_retention(ages);
+        // A failure of the local retention must not keep the topic's retention from freeing space.
+        let local_result = tiered.apply_local_retention(ages);
         let deleted = tiered.delete_expired(ages, progress, age_limit)?;
-        // Deletions must be reported, so the error then waits for the next attempt.
+        // The caller must learn of any deleted segments. If there are some, the failure is left to the next attempt.
         if deleted.is_empty() {
-            evicted?;
+            local_result?;
         }
         Ok(Some(deleted))
     }
