@@ -194,7 +194,11 @@ impl SegmentList {
     }
 
     /// Skips the sealed segments from `start` onwards whose value is below `limit`, and returns the index of the next
-    /// segment. `compute` returns a segment's value, and `cell` selects the field that caches it.
+    /// segment. `compute` returns a segment's value, and `cell` selects the field that caches it. `T::default()` must
+    /// be the lowest value. For a timestamp that is `None`, so a segment without timestamps is always skipped.
+    ///
+    /// Suppose that a block has the values 10, 30 and 20. A search with the limit 40 visits all three, and caches their
+    /// maximum, 30. A later search with the limit 35 then skips the block without visiting its segments.
     fn skip_below<T: Copy + Ord + Default>(
         &self,
         start: usize,
@@ -331,7 +335,8 @@ impl SegmentList {
         self.blocks.get(block)?.entries.get(position)
     }
 
-    /// Returns the block of the sealed segment at `index`, and its position in that block.
+    /// Returns the block of the sealed segment at `index`, and its position in that block. For example, if the blocks
+    /// have 3, 64 and 10 segments, index 70 is at position 3 of block 2.
     fn locate(&self, index: usize) -> (usize, usize) {
         // The first block can be short, because retention deletes segments from it.
         let first_block_len = self.block_start(1);

@@ -20,6 +20,9 @@ const LOG_APPEND_TIME: u32 = 4;
 const HAS_TIMESTAMP_BOUNDS: u32 = 8;
 const DURABILITY_AUTO: u32 = 16;
 
+/// The value of a timestamp bound that is not configured.
+const UNLIMITED_MS: i64 = i64::MAX;
+
 /// The settings that can be read without the writer lock.
 #[derive(Debug)]
 pub(super) struct AtomicSettings {
@@ -229,8 +232,9 @@ impl AtomicSettings {
         let max_before_ms = self.max_timestamp_before_ms.load(Ordering::Acquire);
         let max_after_ms = self.max_timestamp_after_ms.load(Ordering::Acquire);
         let cached_limit = self.cached_wall_time.load(Ordering::Relaxed).saturating_add(max_after_ms);
-        // Skip reading the clock if there is no lower bound, and `max` was already acceptable at the cached time.
-        if max_before_ms == i64::MAX && max.0 <= cached_limit {
+        // Skip reading the clock if there is no lower bound, and `max` was already acceptable at the cached time. The
+        // upper bound only rises as time passes, so `max` is acceptable now too.
+        if max_before_ms == UNLIMITED_MS && max.0 <= cached_limit {
             return Ok(());
         }
         let now = clock.wall().0;
@@ -253,10 +257,10 @@ impl AtomicSettings {
     }
 }
 
-/// Converts a timestamp bound to milliseconds. `i64::MAX` means unlimited.
+/// Converts a timestamp bound to milliseconds.
 fn bound_in_millis(bound: Option<Duration>) -> i64 {
     match bound {
-        Some(bound) => i64::try_from(bound.as_millis()).unwrap_or(i64::MAX),
-        None => i64::MAX,
+        Some(bound) => i64::try_from(bound.as_millis()).unwrap_or(UNLIMITED_MS),
+        None => UNLIMITED_MS,
     }
 }

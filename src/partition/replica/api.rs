@@ -252,7 +252,8 @@ impl PartitionReplication<'_> {
         self.complete_snapshot(ProducerState::default(), start.min(self.inner.published.high_watermark()))
     }
 
-    /// Encodes `producers`, with the batches below `start` that are known only in memory.
+    /// Adds the producers in memory whose last batch is below `start` to `producers`, and encodes the part of the
+    /// result that is needed to recognize retries.
     fn complete_snapshot(&self, mut producers: ProducerState, start: Offset) -> Bytes {
         producers.restore_producers_below(&self.inner.producers.lock(), start);
         snapshot_codec::encode(&producers.for_retries()).into()
@@ -290,6 +291,10 @@ impl PartitionReplication<'_> {
     /// Returns the latest leader epoch in which this replica had caught up with its leader, counting only the records
     /// below `end`. Those records include everything that was committed in earlier epochs. Elections rank logs by this
     /// epoch.
+    ///
+    /// A record of an epoch shows that the replica had caught up in it, and so does a stored [`CatchUpPoint`]. Suppose
+    /// that the last record is from epoch 3, and that the replica then caught up at offset 100 with the leader of epoch
+    /// 5, which wrote nothing. The result is 5 if `end` is at least 100, and at most 3 otherwise.
     pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
         // The epoch at the log start offset counts even without records, because retention may have deleted them.
         let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);

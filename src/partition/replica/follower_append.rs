@@ -48,21 +48,22 @@ impl Partition {
         let trimmed = trim_leading_filler(batches, &mut headers, self.inner.published.log_end());
         let batches = trimmed.as_deref().unwrap_or(batches);
         let mut append = FollowerAppend { partition: &self.inner, bytes: batches, headers: &headers };
-        // The writer lock is released for each sync before a roll. To detect a change by another thread during that
-        // time, `progress` holds the log end offset and the number of truncations after the last appended chunk.
-        let mut progress = None;
+        // The writer lock is released for each sync before a roll. Once a chunk has been appended, the remaining ones
+        // may follow only if no other thread has changed the log during that time.
+        let mut after_last_chunk: Option<LogVersion> = None;
         loop {
             let mut writer = self.inner.writer.lock();
             self.inner.health.check_writable()?;
-            if let Some((end, rewind_count)) = progress
+            if let Some(LogVersion { end, rewind_count }) = after_last_chunk
                 && (end != self.inner.published.log_end() || rewind_count != writer.rewind_count())
             {
                 return Err(Error::LogChanged { offset: end });
             }
             let result = append.write_chunks(&mut writer);
             let end = self.inner.published.log_end();
-            if append.headers.len() < headers.len() {
-                progress = Some((end, writer.rewind_count()));
+            let has_appended = append.headers.len() < headers.len();
+            if has_appended {
+                after_last_chunk = Some(LogVersion { end, rewind_count: writer.rewind_count() });
             }
             let reset_count = self.inner.flusher.state().reset_count();
             drop(writer);
@@ -89,6 +90,14 @@ impl Partition {
             }
         }
     }
+}
+
+/// Changes with every append to the log, and with every truncation.
+#[derive(Clone, Copy)]
+struct LogVersion {
+    end: Offset,
+    /// The number of truncations and reopens.
+    rewind_count: u64,
 }
 
 /// The validated batches that a follower has yet to append.
@@ -118,7 +127,8 @@ impl FollowerAppend<'_> {
             }
             let Err(error) = self.write(writer, chunk) else { continue };
             match writer.producers.until_transaction_end(chunk) {
-                // The end of an open transaction can still fit, because it may use the disk reserve.
+                // The batches up to the marker of an open transaction may use space that the disk keeps in reserve, so
+                // they can fit although the whole chunk did not.
                 Some(leading) if error.is_disk_full() && leading.len() < chunk.len() => {
                     self.partition.health.check_open()?;
                     self.write(writer, leading)?;
@@ -129,8 +139,11 @@ impl FollowerAppend<'_> {
         Ok(RollOutcome::Done)
     }
 
-    /// Prepares for the roll that replaces the empty segment with one at the base offset of `first`. Fails unless the
-    /// log is empty and `first` contains its start offset, as happens when the leader's log starts mid-batch.
+    /// Prepares for a batch that starts below the log end offset. Fails unless the log is empty and `first` contains
+    /// its start offset.
+    ///
+    /// Suppose that the leader's log starts at offset 105, inside the batch `100..110`. The follower starts an empty
+    /// log at 105, but receives the whole batch. The next roll therefore replaces its segment with one at offset 100.
     fn prepare_for_spanning_batch(&self, writer: &mut Writer, first: &BatchHeader) -> Result<()> {
         let view = self.partition.published.view();
         let end = self.partition.published.log_end();

@@ -209,7 +209,8 @@ impl RemoteReader<'_> {
                 Availability::Cached(range, chunk) => {
                     let end = range.offsets.end.min(max_offset).min(chunk.end());
                     raw = chunk.read(range.offsets.start..end, options.max_bytes);
-                    if raw.next_offset >= end || mode == RemoteReadMode::Lookup {
+                    let is_done_with_chunk = raw.next_offset >= end || mode == RemoteReadMode::Lookup;
+                    if is_done_with_chunk {
                         self.chunk_source()?.release(&range, mode);
                     }
                     last_chunk = Some(chunk);
@@ -217,7 +218,9 @@ impl RemoteReader<'_> {
                 Availability::Downloading => break,
                 Availability::NotRemote => {
                     let result = self.partition.read_local_raw(raw.next_offset, None, options);
-                    if remote_offset(&result).is_none() {
+                    // The records may have left the disk in the meantime. The loop then asks for their chunk.
+                    let has_become_remote = remote_offset(&result).is_some();
+                    if !has_become_remote {
                         return Ok(RemoteFetch { raw: result?, chunk: None });
                     }
                 }

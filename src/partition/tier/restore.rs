@@ -136,7 +136,8 @@ impl TierRestore<'_> {
         }
         drop(producers);
         // Each marker takes one offset of the gap.
-        if gap.start.plus((aborts.len() + commits.len()) as u64) > gap.end {
+        let do_all_fit = gap.start.plus((aborts.len() + commits.len()) as u64) <= gap.end;
+        if !do_all_fit {
             commits = self.needed_commits(commits, &gap, reader)?;
         }
         let mut batches = Vec::new();
@@ -157,6 +158,9 @@ impl TierRestore<'_> {
     /// otherwise cover the committed records too. The original of such a marker was in the gap, so there is room for
     /// it. The other transactions are committed by a later marker. The result is in the order of the aborted
     /// transactions.
+    ///
+    /// Suppose that the gap is `100..101`, and that the producers A and B each have an open transaction that commits.
+    /// The next batch of A starts an aborted transaction, so the commit of A was at offset 100. B needs no marker here.
     fn needed_commits(
         &self,
         mut commits: Vec<EndTxnMarker>,
@@ -174,10 +178,11 @@ impl TierRestore<'_> {
                 }
             };
             for (header, _) in chunk.batches_from(offset) {
-                let passed = gap.start..header.next_offset();
-                for aborted in index.aborted.iter().filter(|aborted| passed.contains(&aborted.first_offset)) {
+                let since_gap = gap.start..header.next_offset();
+                for aborted in index.aborted.iter().filter(|aborted| since_gap.contains(&aborted.first_offset)) {
                     needed.extend(commits.extract_if(.., |commit| commit.producer_id == aborted.producer_id));
                 }
+                // If this batch's producer is still in `commits`, it continues without an abort, and needs no marker.
                 commits.retain(|commit| Some(commit.producer_id) != header.producer_id());
             }
             offset = chunk.offsets.end;

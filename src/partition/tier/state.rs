@@ -182,6 +182,7 @@ impl TierTracker {
         self.suspension.clone()
     }
 
+    /// Returns whether the tier file has been created, so that its absence would mean that it was lost.
     pub(crate) fn requires_file(&self) -> bool {
         self.flag.lock().wanted == IfFileMissing::Lost
     }
@@ -194,11 +195,13 @@ impl TierTracker {
     /// Sets the initial state. `stored` comes from the partition's flags.
     pub(super) fn load(&self, config: Option<PartitionTiering>, stored: IfFileMissing) {
         let log_start = match (self.initial_tier, stored) {
+            // The tier file was lost, so any offset may still be in the bucket.
             (None, IfFileMissing::Lost) => Offset::ZERO,
             // Recovery lowers this to the local log start offset.
             _ => Offset::MAX,
         };
         self.configure(config, log_start);
+        // If the topic has another tier now, or none, the stored bit describes the previous tier's file.
         let has_left_tier = self.id() != self.initial_tier && self.was_tiered();
         let wanted = if has_left_tier { IfFileMissing::NewTier } else { stored };
         *self.flag.lock() = Flag { wanted, stored: Some(stored) };
@@ -281,7 +284,8 @@ impl TierTracker {
         self.save(log_start)
     }
 
-    /// Makes the next save record that the log is synced up to `synced`, unless the file already covers `uploaded_end`.
+    /// Makes the next save record that the log is synced up to `synced`. Does nothing if the recorded offset already
+    /// covers the uploaded records, which end at `uploaded_end`.
     ///
     /// A power loss can take back the synced offset in `inventory.taffrail`. Recovery would then mistake a corrupt
     /// uploaded batch for the start of an unsynced tail, and cut the newer records.
@@ -324,6 +328,7 @@ impl TierTracker {
         }
     }
 
+    /// Returns whether the partition's flags on the disk are known to agree with [`Self::requires_file`].
     pub(super) fn is_flag_stored(&self) -> bool {
         let flag = self.flag.lock();
         flag.stored == Some(flag.wanted)

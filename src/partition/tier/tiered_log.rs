@@ -87,6 +87,7 @@ impl<'a> TieredLog<'a> {
 
     /// Changes the state of `tier`, and tells the replica's observer if the other replicas should hear about it.
     pub(super) fn update_tier(&self, tier: TierId, change: impl FnOnce(&mut TierState)) {
+        // The other replicas hear how far the log is uploaded, how far it may be evicted, and of damage in the bucket.
         let announcement = |state: &TierState| {
             (state.tiered_offset, state.permitted_end(Destruction::Evict), state.faults.announced())
         };
@@ -126,7 +127,8 @@ impl<'a> TieredLog<'a> {
         {
             wanted = wanted.max(segment.base_offset());
         }
-        wanted > view.log_start().max(self.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default())
+        let tiered_offset = tier.with_state(|state| state.tiered_offset).unwrap_or_default();
+        wanted > view.log_start().max(tiered_offset)
     }
 
     /// Returns the first retained offset that is not known to be uploaded. Does not block.
@@ -144,8 +146,12 @@ impl<'a> TieredLog<'a> {
     /// Returns whether the log lacks the last offsets or leader epochs of `manifest`. Does not block.
     pub(crate) fn is_behind(&self, manifest: &Manifest) -> bool {
         let (view, offsets) = self.published.load();
-        let local_epoch = view.epochs.last().map(|(epoch, _)| *epoch);
-        offsets.log_end < manifest.end || local_epoch < manifest.epochs.last().map(|(epoch, _)| *epoch)
+        let lacks_epoch = match (view.epochs.last(), manifest.epochs.last()) {
+            (Some((local, _)), Some((uploaded, _))) => local < uploaded,
+            (None, Some(_)) => true,
+            (_, None) => false,
+        };
+        offsets.log_end < manifest.end || lacks_epoch
     }
 
     /// Returns `false` if reads report every missing offset, so that the log needs no comparison.
@@ -157,6 +163,9 @@ impl<'a> TieredLog<'a> {
     ///
     /// Sizes and times are interpolated within the manifest's entry, and the result describes an empty segment at
     /// `offset`. Without a manifest, only the local bytes count.
+    ///
+    /// Each remote entry of the manifest is called a *span*. Suppose that a span has 1,000 bytes at the offsets
+    /// `100..200`. For `offset` 175, a quarter of it is unread, so it adds 250 bytes. Later spans count in full.
     pub(crate) fn locate_remote(
         &self,
         view: &LogSegments,

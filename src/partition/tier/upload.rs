@@ -39,6 +39,7 @@ pub(crate) struct Upload {
 /// Keeps the producer state at the end of the previous object, so that each batch is read only once.
 #[derive(Debug, Default)]
 pub(crate) struct UploadReader {
+    /// Where the previous object has ended. It is reused only if the next object starts there, in the same log.
     position: Option<Position>,
     /// If set, reads stop here or at the first open transaction, instead of at the last stable offset.
     uploaded_end: Option<Offset>,
@@ -76,6 +77,7 @@ impl UploadReader {
         let mut writer = inner.lock_writer()?;
         let (view, mut offsets) = inner.published.load();
         if let Some(end) = self.uploaded_end {
+            // These batches are known to be committed, so compute the last stable offset without the high watermark.
             let producers = inner.producers.lock();
             let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
             offsets.last_stable = open_transactions.fold(end.min(offsets.log_end), Offset::min);
@@ -109,7 +111,8 @@ impl UploadReader {
             last_header: None,
         };
         let result = builder.build(partition, start, config);
-        // The object records the outcomes of its transactions, so markers that follow it must be durable too.
+        // The uploaded batches must be synced. The object also records the outcome of each transaction that is open at
+        // its end. The markers of those transactions follow the object, and must be synced too.
         let has_open_transaction = position.producers.iter().any(|(_, producer)| producer.txn_first_offset.is_some());
         let required_end = if has_open_transaction { offsets.high_watermark } else { position.offset };
         if result.is_ok() && partition.synced_offset() < required_end {
@@ -207,7 +210,8 @@ impl ObjectBuilder<'_> {
             self.position.offset = start;
         }
         while self.index.bytes() < config.object_bytes {
-            // Aim at multiples of the chunk size, so that the excess of the chunks does not add up.
+            // A chunk ends with a whole batch, so it can exceed its target. Aim at multiples of the chunk size, so that
+            // the excess does not add up: with a size of 100, if a chunk ends at byte 130, the next aims at 200.
             let target = (self.index.bytes() + 1).next_multiple_of(config.chunk_bytes());
             let chunk = self.read_chunk(target.min(config.object_bytes))?;
             if chunk.offsets.is_empty() {

@@ -85,7 +85,9 @@ pub(crate) struct IndexVerifier {
     aborted: VecDeque<AbortedTransaction>,
     /// Whether a transaction index entry may have a lost marker.
     accepts_lost_markers: bool,
+    /// The last entry of the offset index, kept so that `finish` can compare it with the end of the segment.
     last_offset_entry: Option<IndexEntry>,
+    /// The largest timestamp of the batches so far.
     max_timestamp: Option<Timestamp>,
     /// The first problem of each index, by file extension.
     problems: SortedMap<&'static str, String>,
@@ -184,6 +186,7 @@ impl IndexVerifier {
 
     fn check_txn_entries(&mut self, header: &BatchHeader, expected: &ExpectedAbort) {
         let last = header.last_offset();
+        // Set if this batch is an abort marker that the index must list, until such an entry is found.
         let mut needs_entry = expected.requires_entry();
         while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
             match TxnEntryMatch::of(&entry, header, expected) {

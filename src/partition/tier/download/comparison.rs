@@ -127,17 +127,29 @@ impl CopyDownloader<'_> {
             }
             pass.read_local(local, stable_end)?;
             if let Some(offset) = pass.last_missing() {
-                // Compaction may have removed the record because of a tombstone that the copy does not show. That
-                // tombstone would be in an unreadable part of the copy, or above its end. For example, let the copy end
-                // at 100, and the record be at 40. With a cleaned offset of 120, a tombstone may have been at 110.
-                let may_be_deleted = offset < pass.unreadable_end || end < cleaned_offset;
-                let compacted_end = cleaned_offset.max(self.partition.replication().tombstone_horizon());
-                let is_uncertain = may_be_deleted && offset < compacted_end;
-                return Ok(if is_uncertain { Verdict::Inconclusive } else { Verdict::Lacks(offset) });
+                return Ok(self.judge_missing_record(offset, pass.unreadable_end, end, cleaned_offset));
             }
             next_key = pass.end_key;
         }
         Ok(Verdict::Complete)
+    }
+
+    /// Decides whether the uploaded record at `offset`, which the log lacks, was lost.
+    ///
+    /// Compaction may instead have removed the record because of a tombstone that the copy does not show. That
+    /// tombstone would be in an unreadable part of the copy, or above its end. For example, let the copy end at 100,
+    /// and the record be at 40. With a cleaned offset of 120, a tombstone may have been at 110.
+    fn judge_missing_record(
+        &self,
+        offset: Offset,
+        unreadable_end: Offset,
+        copy_end: Offset,
+        cleaned_offset: Offset,
+    ) -> Verdict {
+        let may_have_hidden_tombstone = offset < unreadable_end || copy_end < cleaned_offset;
+        let compacted_end = cleaned_offset.max(self.partition.replication().tombstone_horizon());
+        let may_be_compacted = offset < compacted_end;
+        if may_have_hidden_tombstone && may_be_compacted { Verdict::Inconclusive } else { Verdict::Lacks(offset) }
     }
 }
 
@@ -169,6 +181,7 @@ struct MarkerCheck<'a> {
     local: &'a LocalCopy,
     /// The producers whose current transaction has records in the local log.
     open: SortedSet<ProducerId>,
+    /// The offset of an uploaded marker that the log lacks, although it has records of that transaction.
     missing: Option<Offset>,
 }
 
@@ -297,7 +310,8 @@ impl KeyPass {
         if key < self.first_key.as_slice() || self.end_key.as_deref().is_some_and(|end| key >= end) {
             return;
         }
-        // A deleted key may be absent. It counts as missing only if the log still ends in an older record of it.
+        // The key counts as missing until `add_local` sees this record or a later one. A tombstone is the exception,
+        // because a deleted key may be absent. It is missing only if the log's last record of the key is older.
         let latest = Latest { offset: record.offset(), is_missing: record.value().is_some() };
         let previous = self.latest.insert(key.to_vec(), latest);
         if previous.is_none() {

@@ -266,7 +266,9 @@ impl CopyDownloader<'_> {
         }
         // Unlike `check_same_records`, this check reads no data object. It therefore also detects a manifest that
         // predates a restore, even if the objects of that manifest are gone.
-        if last_local.is_some_and(|header| header.leader_epoch() > last_epoch) {
+        if let Some(local_epoch) = last_local.and_then(|header| header.leader_epoch())
+            && last_epoch.is_none_or(|uploaded_epoch| local_epoch > uploaded_epoch)
+        {
             return Err(copy.diverged("the local log has records of a later leader epoch at the same offsets"));
         }
         Ok(())
@@ -293,10 +295,14 @@ impl CopyDownloader<'_> {
         self.partition.with_view(|view, offsets| contradiction::find(view, offsets.log_end, manifest))
     }
 
-    /// Returns whether the first readable batch from `offset` on has a leader epoch below `epoch`.
+    /// Returns whether the first readable batch from `offset` on has a leader epoch below `epoch`. Returns `false` if
+    /// either epoch is unknown.
     pub(crate) fn continues_before_epoch(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<bool> {
         let Some(header) = LocalCopy::new(self.partition).first_header_from(offset)? else { return Ok(false) };
-        Ok(header.leader_epoch().is_some_and(|local| Some(local) < epoch))
+        match (header.leader_epoch(), epoch) {
+            (Some(local), Some(epoch)) => Ok(local < epoch),
+            _ => Ok(false),
+        }
     }
 
     /// Fails if `last`, the last local batch below the end of the copy, differs from the uploaded batch at its offset.
@@ -307,6 +313,7 @@ impl CopyDownloader<'_> {
         let Ok(batches) = copy.read(last.last_offset())?.batches else { return Ok(()) };
         let is_same = match batches.iter().find(|(header, _)| header.last_offset() == last.last_offset()) {
             Some((uploaded, _)) => {
+                // A batch that compaction has changed has no original checksum, so only its epoch is compared.
                 let checksums = original_checksum(&last).zip(original_checksum(uploaded));
                 last.leader_epoch() == uploaded.leader_epoch() && checksums.is_none_or(|(ours, theirs)| ours == theirs)
             }

@@ -31,7 +31,9 @@ use crate::util::{metrics, trace};
 pub(super) struct Rewrite<'a> {
     partition: &'a PartitionHandle,
     local: LocalCopy,
+    /// The segments that are replaced.
     originals: Vec<Arc<SegmentReader>>,
+    /// The offsets that the new segments cover.
     offsets: Range<Offset>,
     /// The local log start offset after the rewrite.
     local_start: Offset,
@@ -58,6 +60,7 @@ impl<'a> Rewrite<'a> {
     fn plan(partition: &'a PartitionHandle, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
         let view = partition.inner.published.view();
         let is_compacted = partition.inner.settings.is_compacted();
+        // The segments that contain `first` and `last` are rewritten, and all segments between them.
         let (first, last) =
             if is_compacted { (Offset::ZERO, Offset(copy.offsets.end.0 - 1)) } else { (damaged, damaged) };
         let Some(last_segment) = view.segments.get(view.segment_index(last)) else { return Ok(None) };
@@ -103,11 +106,13 @@ impl<'a> Rewrite<'a> {
         let mut offset = self.offsets.start;
         self.offsets.start = self.output_base_offset(copy)?;
         self.create_output()?;
+        // An offset below the start of either copy was deleted, and so does not count as lost.
+        let first_retained = self.local_start.max(copy.offsets.start);
         while offset < self.offsets.end {
             let piece = self.read(copy, offset)?;
             match piece.batches {
                 Ok(batches) => self.write(offset, &batches)?,
-                Err(_) => self.add_lost(offset.max(self.local_start).max(copy.offsets.start)..piece.end),
+                Err(_) => self.add_lost(offset.max(first_retained)..piece.end),
             }
             offset = piece.end;
         }
@@ -189,6 +194,7 @@ impl<'a> Rewrite<'a> {
         }
     }
 
+    /// Replaces the original segments with the new ones, and updates the findings. Fails if the log has changed.
     fn install(&self, copy: &UploadedCopy) -> Result<()> {
         let inner = &*self.partition.inner;
         let Range { start, end } = self.offsets;
@@ -219,6 +225,7 @@ impl<'a> Rewrite<'a> {
             writer.tier().record_transactions()?;
         }
         writer.mark_dirty_from(start)?;
+        // An offset that is neither written nor lost was removed by compaction, or deleted.
         let lost_offsets: u64 = self.lost.iter().map(|lost| lost.end.0 - lost.start.0).sum();
         let has_gaps = self.written_offsets + lost_offsets < end.0 - start.0;
         writer.replace_segments(&self.originals, &segments, has_gaps)?;
@@ -271,7 +278,8 @@ impl<'a> Rewrite<'a> {
     }
 
     /// Replaces the findings of the old segments with `lost_ranges`. If the log had lost its end, that loss now starts
-    /// at the first of its offsets that is still damaged, and is forgotten if there is none.
+    /// at the first of its offsets that is still damaged, and is forgotten if there is none. For example, a loss of
+    /// `100..200` becomes `150..200` if the bucket had the offsets below 150.
     fn replace_findings(&self, findings: &mut Findings, lost_ranges: &[CorruptRange]) {
         findings.ranges.retain(|range| range.segment().is_none_or(|base| !self.offsets.contains(&base)));
         add_ranges(findings, lost_ranges);

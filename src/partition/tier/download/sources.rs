@@ -110,6 +110,7 @@ impl LocalCopy {
             Ok(_) => return Err(Error::LogChanged { offset }),
             Err(error) => error,
         };
+        // Find out where the damage ends. The piece covers at least one offset, so that the caller makes progress.
         let end = match &error {
             Error::Corrupt { offsets, .. } => offsets.end.min(end).max(offset.plus(1)),
             _ if error.is_not_found() => end,
@@ -192,7 +193,8 @@ impl UploadedCopy {
         let Some(stored) = stored else {
             // A leader writes the first version of a manifest before it uploads anything. If this log has written no
             // later version, no records are missing.
-            if tiered_offset == Offset::ZERO && last_write.is_none_or(|last| last.sequence <= 1) {
+            let has_uploaded = tiered_offset > Offset::ZERO || last_write.is_some_and(|last| last.sequence > 1);
+            if !has_uploaded {
                 return Ok(None);
             }
             return Err(bucket.raise(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"));
