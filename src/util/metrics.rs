@@ -216,6 +216,9 @@ type Series = (&'static str, Vec<String>);
 static SHARES: StaticMutex<BTreeMap<Series, BTreeMap<u64, f64>>> = StaticMutex::new(BTreeMap::new());
 
 /// One client's part of a gauge, until it is dropped. A gauge without shares is 0.
+///
+/// If two consumers with the same labels set their shares to 3 and 5, the gauge is 8 with [`Combine::Sum`], and 5 with
+/// [`Combine::Max`].
 pub(crate) struct GaugeShare {
     metric: Metric,
     labels: Vec<String>,
@@ -226,18 +229,18 @@ pub(crate) struct GaugeShare {
 impl GaugeShare {
     /// Sets this share, which must not be negative.
     pub(crate) fn set(&self, value: f64) {
-        self.update(Some(value));
+        self.update(|shares| {
+            shares.insert(self.id, value);
+        });
     }
 
-    fn update(&self, value: Option<f64>) {
+    /// Applies `change` to the shares of the gauge, and sets the gauge to their new combined value.
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<u64, f64>)) {
         let series = (self.metric.name, self.labels.clone());
         // Hold the lock until the gauge is set, so that an older total cannot overwrite a newer one.
         let mut all_shares = SHARES.lock();
         let mut shares = all_shares.remove(&series).unwrap_or_default();
-        match value {
-            Some(value) => shares.insert(self.id, value),
-            None => shares.remove(&self.id),
-        };
+        change(&mut shares);
         let total = shares.values().fold(0.0, |total, share| match self.combine {
             Combine::Sum => total + share,
             Combine::Max => share.max(total),
@@ -252,7 +255,9 @@ impl GaugeShare {
 
 impl Drop for GaugeShare {
     fn drop(&mut self) {
-        self.update(None);
+        self.update(|shares| {
+            shares.remove(&self.id);
+        });
     }
 }
 

@@ -54,12 +54,14 @@ struct Recording {
 struct Thread {
     /// Whether the thread serves many partitions, and so must not wait for the disk.
     is_shared: bool,
+    /// The mutexes that the thread holds now.
     held: Vec<LockClass>,
 }
 
 impl Recording {
     fn on_wait(&mut self, cause: Cause) {
-        // Waiting for a mutex that is held during a disk call is as slow as the call.
+        // Whoever waits for a mutex that this thread holds now waits for the disk too. That is transitive: if mutex A
+        // is held during a disk call, and mutex B is held while locking A, then a wait for B also counts.
         for &class in &self.thread.held {
             self.held_during_disk_calls.entry(class).or_insert_with(Backtrace::force_capture);
         }
@@ -73,6 +75,7 @@ fn is_recording() -> bool {
     RECORDING_THREADS.load(Ordering::Relaxed) > 0 && IS_RECORDING.get()
 }
 
+/// Applies `change` to this thread's recording. Returns `None` outside [`find_disk_waits`].
 fn record<T>(change: impl FnOnce(&mut Recording) -> T) -> Option<T> {
     if is_recording() { Some(RECORDING.with_borrow_mut(change)) } else { None }
 }
@@ -144,7 +147,8 @@ impl<T> Mutex<T> {
 
     #[track_caller]
     fn class() -> LockClass {
-        if size_of::<T>() <= 16 {
+        let is_small_type = size_of::<T>() <= 16;
+        if is_small_type {
             LockClass::LockingFile(Location::caller().file())
         } else {
             LockClass::GuardedType(type_name::<T>())
@@ -180,6 +184,7 @@ impl Held {
         Some(Self(class))
     }
 
+    /// Like [`Self::new`], for a call that can block. Also records a wait if the mutex is ever held during a disk call.
     fn after_wait(class: LockClass) -> Option<Self> {
         let can_wait_for_disk = record(|recording| recording.held_during_disk_calls.contains_key(&class))?;
         if can_wait_for_disk {

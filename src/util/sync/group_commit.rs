@@ -54,7 +54,9 @@ pub(crate) struct GroupCommit {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Whether a leader is syncing. A reset clears this, so that another waiter can lead a new sync at once.
     syncing: bool,
+    /// The first failure since the last call to [`GroupCommit::reset`].
     error: Option<Error>,
     /// For each recent reset, the offset below which the log was unchanged.
     retained_ends: VecDeque<u64>,
@@ -141,6 +143,7 @@ impl GroupCommit {
                 Err(error) => return Err(error),
             };
             publish(end);
+            // The sync has covered everything that was written, so the log does not reach the target.
             if end < target {
                 return Err(Error::LogEndOffsetMismatch { expected: Offset(target), actual: Offset(end) });
             }
@@ -280,7 +283,6 @@ impl GroupCommit {
 }
 
 impl State {
-    /// Keeps only the first error since the last reset.
     fn record_failure(&mut self, error: &Error) {
         if self.error.is_none() {
             self.error = Some(error.clone());
@@ -294,8 +296,10 @@ impl State {
         self.retained_ends.push_back(retained_end);
     }
 
-    /// Returns the offset below which the last `resets` resets left the log unchanged, or 0 if the history is too
-    /// short.
+    /// Returns the offset below which the last `resets` resets left the log unchanged.
+    ///
+    /// After a truncation to 6 and a later one to 9, that is 9 for one reset, and 6 for two. It is `u64::MAX` for no
+    /// resets, and 0 for more resets than the history has.
     fn min_retained_end(&self, resets: u64) -> u64 {
         let resets = usize::try_from(resets).unwrap_or(usize::MAX);
         if resets > self.retained_ends.len() {
