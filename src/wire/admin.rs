@@ -83,17 +83,20 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
     {
         context.session.server.user_state.release(context.principal(), &growth);
     }
-    match result.map_err(|error| error.last_attempt().clone()) {
+    result.map_err(|error| error_for_client(error.last_attempt().clone()))
+}
+
+/// Replaces the errors of a command to whose codes clients would react wrongly.
+fn error_for_client(error: Error) -> Error {
+    match error {
         // The code of this error is BROKER_NOT_AVAILABLE, after which Kafka's Java client does not retry.
-        Err(error @ Error::Other(OtherError::NodeUnavailable { .. })) => {
-            Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
-        }
+        Error::Other(OtherError::NodeUnavailable { .. }) => codes::with_message(&codes::REQUEST_TIMED_OUT, error),
         // The topic enables remote storage, but the log has no object store. Report an invalid setting, because clients
         // would retry after a storage error.
-        Err(Error::Tier { problem: TierProblem::NoStore, detail, .. }) => {
-            Err(Error::InvalidConfig { setting: "remote.storage.enable", reason: detail })
+        Error::Tier { problem: TierProblem::NoStore, detail, .. } => {
+            Error::InvalidConfig { setting: "remote.storage.enable", reason: detail }
         }
-        result => result,
+        other => other,
     }
 }
 
@@ -121,10 +124,31 @@ fn describe_setting(change: &SettingChange) -> String {
 fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> Result<Option<Item>> {
     let image = context.node().metadata().image();
     let current = image.topic(topic).map(|topic| &topic.config);
-    let current_bytes = current.map_or(0, topic_bytes);
+    let bytes = added_bytes(command, current);
+    if bytes == 0 {
+        return Ok(None);
+    }
+    let growth = Item::TopicChange { id: context.node().env().next_seed(), bytes };
     let creates_existing_topic = current.is_some() && matches!(command, Command::CreateTopic { .. });
-    let bytes = match command {
-        // Even a topic that exists counts, because it may be deleted before the command runs.
+    // The user is charged for two items. `Item::Topic` counts with the size that the topic has whenever the user's
+    // state is measured. That size does not include the command until it is applied, so `growth` covers it until then.
+    for item in [Item::Topic(topic.to_owned()), growth.clone()] {
+        if let Err(limit_error) = context.reserve_state(item, /* growth */ 0) {
+            if creates_existing_topic {
+                // Clients that create a topic unless it exists expect `TOPIC_ALREADY_EXISTS`, which this returns.
+                validate(context, command.clone())?;
+            }
+            return Err(limit_error);
+        }
+    }
+    Ok(Some(growth))
+}
+
+/// Estimates the memory that `command` adds to a topic. `current` is `None` if the topic does not exist.
+fn added_bytes(command: &Command, current: Option<&TopicConfig>) -> usize {
+    let current_bytes = current.map_or(0, topic_bytes);
+    match command {
+        // Even a topic that exists counts in full, because it may be deleted before the command runs.
         Command::CreateTopic { config, .. } => topic_bytes(config),
         Command::UpdateTopicConfig { config, .. } => topic_bytes(config).saturating_sub(current_bytes),
         Command::AddPartitions { total, .. } => {
@@ -132,21 +156,7 @@ fn reserve_growth(context: &RequestContext, topic: &str, command: &Command) -> R
             topic_bytes(&grown).saturating_sub(current_bytes)
         }
         _ => 0,
-    };
-    if bytes == 0 {
-        return Ok(None);
     }
-    let change = Item::TopicChange { id: context.node().env().next_seed(), bytes };
-    // `Item::Topic` charges the user for the topic's real size from now on. `change` covers the growth in advance.
-    for item in [Item::Topic(topic.to_owned()), change.clone()] {
-        let reserved = context.reserve_state(item, /* growth */ 0);
-        if reserved.is_err() && creates_existing_topic {
-            // Clients that create a topic unless it exists expect `TOPIC_ALREADY_EXISTS` rather than the limit's error.
-            validate(context, command.clone())?;
-        }
-        reserved?;
-    }
-    Ok(Some(change))
 }
 
 /// Checks a command against a copy of this node's metadata, without running it.

@@ -117,7 +117,8 @@ fn operator_apis() -> Vec<Api> {
     ]
 }
 
-/// Decodes a request's body, and returns the future that handles it and the bytes that decoding has allocated.
+/// Decodes a request's body. Returns the future that handles the request, and the number of bytes that decoding has
+/// allocated.
 type Handler =
     Box<dyn Fn(RequestContext, Bytes) -> Result<(BoxFuture<'static, Outcome>, usize), Disconnect> + Send + Sync>;
 
@@ -184,6 +185,7 @@ pub(super) fn decode<R: Request>(version: i16, body: Bytes) -> Result<R, Disconn
 /// Responds to `ApiVersions`. A version that is too new gets an error in the layout of version 0, which every client
 /// can read (KIP-511).
 pub(super) fn api_versions(apis: &[Api], version: i16) -> Outcome {
+    // The keys from `FIRST_KEY` on belong to taffrail's own requests.
     let advertised = apis.iter().filter(|api| api.key < messages::FIRST_KEY);
     let api_keys = advertised.map(|Api { key, format, .. }| ApiVersion {
         api_key: *key,

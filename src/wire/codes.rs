@@ -13,8 +13,17 @@ pub(super) use crate::protocol::error_code as of;
 /// The longest error message in bytes. Messages can quote the request, but must fit a two-byte length.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
+/// Defines a bare error for each code, and its number in the module `number`, for use in patterns. The codes after
+/// `numbers_only:` get no error.
 macro_rules! codes {
-    ($($name:ident = $code:literal,)*) => {$(pub(super) const $name: Error = from_code($code);)*};
+    ($($name:ident = $code:literal,)* ; numbers_only: $($other_name:ident = $other_code:literal,)*) => {
+        $(pub(super) const $name: Error = from_code(number::$name);)*
+
+        mod number {
+            $(pub(super) const $name: i16 = $code;)*
+            $(pub(super) const $other_name: i16 = $other_code;)*
+        }
+    };
 }
 
 codes! {
@@ -81,6 +90,18 @@ codes! {
     STALE_MEMBER_EPOCH = 113,
     MISMATCHED_ENDPOINT_TYPE = 114,
     VOTER_NOT_FOUND = 127,
+
+    ; numbers_only:
+    CORRUPT_MESSAGE = 2,
+    BROKER_NOT_AVAILABLE = 8,
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20,
+    NOT_CONTROLLER = 41,
+    CONCURRENT_TRANSACTIONS = 51,
+    KAFKA_STORAGE_ERROR = 56,
+    FENCED_LEADER_EPOCH = 74,
+    UNKNOWN_LEADER_EPOCH = 75,
+    OFFSET_NOT_AVAILABLE = 78,
+    UNKNOWN_TOPIC_ID = 100,
 }
 
 const fn from_code(code: i16) -> Error {
@@ -144,28 +165,52 @@ pub(super) fn for_partition(error: &Error) -> Error {
     match error.last_attempt() {
         // The partition was deleted or moved, or the node is shutting down.
         Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
-        // Code 8 is BROKER_NOT_AVAILABLE, after which Java does not retry.
-        _ if of(error) == 8 => NOT_LEADER_OR_FOLLOWER,
+        // Java does not retry after this code.
+        _ if of(error) == number::BROKER_NOT_AVAILABLE => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }
 }
 
 /// Returns `true` if producers send a batch again after the code of `error`.
 pub(super) fn is_retriable_for_produce(error: &Error) -> bool {
-    // CORRUPT_MESSAGE, an unknown topic, a missing or wrong leader, REQUEST_TIMED_OUT, an unavailable broker, replica
-    // or coordinator, too few replicas, CONCURRENT_TRANSACTIONS, KAFKA_STORAGE_ERROR, a wrong leader epoch, and
-    // UNKNOWN_TOPIC_ID.
-    matches!(of(error), 2 | 3 | 5..=9 | 14..=16 | 19 | 20 | 51 | 56 | 74 | 75 | 100)
+    matches!(
+        of(error),
+        number::CORRUPT_MESSAGE
+            | number::UNKNOWN_TOPIC_OR_PARTITION
+            | number::LEADER_NOT_AVAILABLE
+            | number::NOT_LEADER_OR_FOLLOWER
+            | number::REQUEST_TIMED_OUT
+            | number::BROKER_NOT_AVAILABLE
+            | number::REPLICA_NOT_AVAILABLE
+            | number::COORDINATOR_LOAD_IN_PROGRESS
+            | number::COORDINATOR_NOT_AVAILABLE
+            | number::NOT_COORDINATOR
+            | number::NOT_ENOUGH_REPLICAS
+            | number::NOT_ENOUGH_REPLICAS_AFTER_APPEND
+            | number::CONCURRENT_TRANSACTIONS
+            | number::KAFKA_STORAGE_ERROR
+            | number::FENCED_LEADER_EPOCH
+            | number::UNKNOWN_LEADER_EPOCH
+            | number::UNKNOWN_TOPIC_ID
+    )
 }
 
 /// Returns the bare error for a failed call to a coordinator. Clients retry such a call only after the codes that are
 /// specific to coordinators.
 pub(super) fn for_coordinator(error: &Error) -> Error {
     match of(error) {
-        // NOT_LEADER_OR_FOLLOWER, BROKER_NOT_AVAILABLE, KAFKA_STORAGE_ERROR, and a wrong leader epoch.
-        6 | 8 | 56 | 74 | 75 => NOT_COORDINATOR,
-        // LEADER_NOT_AVAILABLE, REQUEST_TIMED_OUT, REPLICA_NOT_AVAILABLE, too few replicas, and NOT_CONTROLLER.
-        5 | 7 | 9 | 19 | 20 | 38 | 41 => COORDINATOR_NOT_AVAILABLE,
+        number::NOT_LEADER_OR_FOLLOWER
+        | number::BROKER_NOT_AVAILABLE
+        | number::KAFKA_STORAGE_ERROR
+        | number::FENCED_LEADER_EPOCH
+        | number::UNKNOWN_LEADER_EPOCH => NOT_COORDINATOR,
+        number::LEADER_NOT_AVAILABLE
+        | number::REQUEST_TIMED_OUT
+        | number::REPLICA_NOT_AVAILABLE
+        | number::NOT_ENOUGH_REPLICAS
+        | number::NOT_ENOUGH_REPLICAS_AFTER_APPEND
+        | number::INVALID_REPLICATION_FACTOR
+        | number::NOT_CONTROLLER => COORDINATOR_NOT_AVAILABLE,
         _ => bare(error),
     }
 }
@@ -173,15 +218,26 @@ pub(super) fn for_coordinator(error: &Error) -> Error {
 /// Like [`for_partition`], for `Fetch`. Java's consumer throws after any code that it does not expect.
 pub(super) fn for_fetch(error: &Error) -> Error {
     let error = for_partition(error);
-    // LEADER_NOT_AVAILABLE, REQUEST_TIMED_OUT, too few replicas, and NOT_CONTROLLER.
-    if matches!(of(&error), 5 | 7 | 19 | 20 | 41) { NOT_LEADER_OR_FOLLOWER } else { error }
+    match of(&error) {
+        number::LEADER_NOT_AVAILABLE
+        | number::REQUEST_TIMED_OUT
+        | number::NOT_ENOUGH_REPLICAS
+        | number::NOT_ENOUGH_REPLICAS_AFTER_APPEND
+        | number::NOT_CONTROLLER => NOT_LEADER_OR_FOLLOWER,
+        _ => error,
+    }
 }
 
 /// Like [`for_fetch`], for `DescribeProducers` and `WriteTxnMarkers`. Java retries them after even fewer codes.
 pub(super) fn for_partition_admin(error: &Error) -> Error {
     let error = for_fetch(error);
-    // REPLICA_NOT_AVAILABLE, a wrong leader epoch, and OFFSET_NOT_AVAILABLE.
-    if matches!(of(&error), 9 | 74 | 75 | 78) { NOT_LEADER_OR_FOLLOWER } else { error }
+    match of(&error) {
+        number::REPLICA_NOT_AVAILABLE
+        | number::FENCED_LEADER_EPOCH
+        | number::UNKNOWN_LEADER_EPOCH
+        | number::OFFSET_NOT_AVAILABLE => NOT_LEADER_OR_FOLLOWER,
+        _ => error,
+    }
 }
 
 /// Like [`for_coordinator`], for `SyncGroup`. Java throws if the coordinator is loading, so the member must join again.
@@ -199,11 +255,11 @@ pub(super) fn for_heartbeat(error: &Error) -> Option<Error> {
 /// instead of looking for another coordinator.
 pub(super) fn for_list_groups(error: &Error) -> Error {
     let error = for_coordinator(error);
-    if of(&error) == of(&NOT_COORDINATOR) { COORDINATOR_LOAD_IN_PROGRESS } else { error }
+    if of(&error) == number::NOT_COORDINATOR { COORDINATOR_LOAD_IN_PROGRESS } else { error }
 }
 
 fn is_loading(error: &Error) -> bool {
-    of(error) == of(&COORDINATOR_LOAD_IN_PROGRESS)
+    of(error) == number::COORDINATOR_LOAD_IN_PROGRESS
 }
 
 #[cfg(test)]

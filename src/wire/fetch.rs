@@ -142,6 +142,9 @@ struct ReadAttempt {
 }
 
 /// Reads the ready partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
+///
+/// Suppose that `max_bytes` is 1 MiB, and that partitions A and B each have a batch of 2 MiB. The batch of A is
+/// returned because it is the first, and B is *skipped*. B stays ready, and the next response starts with it.
 fn read_ready_partitions(
     context: &RequestContext,
     request: &FetchRequest,
@@ -172,12 +175,16 @@ fn read_ready_partitions(
         let was_skipped = matches!(read, Ok(PartitionRead::Skipped(_)));
         let result = read.map(PartitionRead::into_fetch);
         let is_included = match &result {
-            Ok(fetched) => !fetched.records.is_empty() || partition.reported != Some(reported_offsets(fetched)),
+            Ok(fetched) => {
+                let client_knows_offsets = partition.reported == Some(reported_offsets(fetched));
+                !fetched.records.is_empty() || !client_knows_offsets
+            }
             Err(_) => true,
         };
         if was_skipped && first_skipped.is_none() {
             first_skipped = Some(slot);
         }
+        // `take_ready` has cleared the slot's mark. Restore it if the partition may have more for the client.
         if is_included || was_skipped {
             session.mark_ready(slot);
         }

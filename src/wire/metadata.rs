@@ -73,6 +73,13 @@ struct FailedTopic {
     topic_id: Option<TopicId>,
 }
 
+/// Whether a request creates the topics that it does not find.
+enum AutoCreation {
+    Disabled,
+    /// The budget is the number of topics that the request may still create.
+    Allowed(Budget),
+}
+
 /// Returns the topics that the client may describe.
 fn visible_topics(context: &RequestContext) -> Vec<Arc<Topic>> {
     let topics = context.node().local_topics().snapshot();
@@ -87,7 +94,8 @@ async fn find_topics(
     allows_creation: bool,
 ) -> Vec<TopicLookup> {
     let may_create = allows_creation && context.config().auto_create_topics;
-    let creations = if may_create { Some(Budget::new(MAX_AUTO_CREATED_TOPICS)) } else { None };
+    let creation =
+        if may_create { AutoCreation::Allowed(Budget::new(MAX_AUTO_CREATED_TOPICS)) } else { AutoCreation::Disabled };
 
     // Remove duplicates, so that a small request cannot cause a huge response.
     let mut seen = SortedSet::new();
@@ -102,13 +110,13 @@ async fn find_topics(
             keys.push(key);
         }
     }
-    admin::concurrently(context, &keys, |key| find_topic(context, key, creations.as_ref())).await
+    admin::concurrently(context, &keys, |key| find_topic(context, key, &creation)).await
 }
 
-async fn find_topic(context: &RequestContext, key: &TopicKey, creations: Option<&Budget>) -> TopicLookup {
+async fn find_topic(context: &RequestContext, key: &TopicKey, creation: &AutoCreation) -> TopicLookup {
     let result = match key {
         TopicKey::Id(id) => context.topic_by_id(Operation::Describe, *id),
-        TopicKey::Name(name) => find_or_create(context, name.as_deref().unwrap_or_default(), creations).await,
+        TopicKey::Name(name) => find_or_create(context, name.as_deref().unwrap_or_default(), creation).await,
     };
     let error = match result {
         Ok(topic) => return Ok(topic),
@@ -125,14 +133,14 @@ async fn find_topic(context: &RequestContext, key: &TopicKey, creations: Option<
     Err(Box::new(failed))
 }
 
-/// Returns a topic. Creates it if it is unknown and `creations` allows that.
-async fn find_or_create(context: &RequestContext, name: &str, creations: Option<&Budget>) -> Result<Arc<Topic>> {
+/// Returns a topic. Creates it if it is unknown and `creation` allows that.
+async fn find_or_create(context: &RequestContext, name: &str, creation: &AutoCreation) -> Result<Arc<Topic>> {
     context.authorize(Operation::Describe, Resource::Topic(name))?;
     if let Ok(topic) = context.node().local_topics().get(name) {
         return Ok(topic);
     }
     check_allowed_topic_name(name).map_err(|_| codes::INVALID_TOPIC_EXCEPTION)?;
-    let Some(creations) = creations else {
+    let AutoCreation::Allowed(budget) = creation else {
         return Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
     };
     if is_internal(name) {
@@ -140,7 +148,8 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
     }
     topics::authorize_creation(context, name)?;
     // This request has created enough topics. The error makes the client ask again for the remaining ones.
-    if !creations.try_take(1) {
+    let is_within_budget = budget.try_take(1);
+    if !is_within_budget {
         return Err(codes::LEADER_NOT_AVAILABLE);
     }
     match topics::create(context, name, context.config().topic_defaults.clone()).await {
@@ -185,7 +194,9 @@ fn to_metadata_broker(broker: DescribeClusterBroker) -> MetadataResponseBroker {
 /// the guess is wrong, the client has a second node to ask.
 fn leader_for_clients(context: &RequestContext, route: &Route) -> Option<NodeId> {
     let replica = route.replica.as_deref().and_then(Replica::cluster);
+    // The followers that may have replaced this node. There are none unless it is a stranded leader.
     let successors = replica.map_or_default(|replica| replica.as_leader().successors());
+    // `next_seed` returns a random number.
     let random_successor = successors.into_iter().max_by_key(|_| context.node().env().next_seed());
     random_successor.or(route.state.leader)
 }

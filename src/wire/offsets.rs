@@ -13,6 +13,7 @@ use super::codes;
 use super::context::RequestContext;
 use super::context::audit::{Change, Scope};
 use super::security::Operation;
+use crate::clock::MonotonicTime;
 use crate::directory::local_topics::Topic;
 use crate::error::{Error, OtherError, Result};
 use crate::metadata::state_machine::is_internal;
@@ -193,6 +194,7 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
         ..0 => return Err(codes::UNSUPPORTED_VERSION),
         _ => return partition.offset_for_timestamp_with(Timestamp(timestamp), isolation),
     };
+    // The offset belongs to the last epoch that starts at or before it.
     let leader_epoch = state.epochs().iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch);
     Ok(Some(OffsetAndTimestamp { timestamp: Timestamp(-1), offset, leader_epoch }))
 }
@@ -263,6 +265,9 @@ async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Resu
 /// Each step looks up the first record whose timestamp is at or after a target. If there is one, the search continues
 /// above that record's timestamp, and otherwise below the target. A step that finds no record is cheap, because it
 /// reads none.
+///
+/// Suppose that the records have the timestamps 20, 70 and 40, and that 0 to 99 remain to be tried. The target 49 finds
+/// 70, which leaves 71 to 99. The target 85 finds nothing, and neither do the lower ones after it, so 70 is the result.
 struct MaxTimestampSearch {
     /// The timestamps above this one, up to and including `high`, remain to be tried.
     low: i64,
@@ -338,18 +343,8 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
         let mut partitions = Vec::with_capacity(wanted.partitions.len());
         for query in &wanted.partitions {
             let partition_index = query.partition_index;
-            let committed = until_deletable(&topic, partition_index, query.offset);
-            let committed = context.executor().timeout_at(deadline, committed).await;
-            let deleted = with_leader(&topic, partition_index, None, |partition| {
-                committed.unwrap_or(Err(codes::REQUEST_TIMED_OUT))?;
-                context.check_deadline()?;
-                let action =
-                    format!("delete the records of {}-{partition_index} before offset {}", wanted.name, query.offset);
-                let change = Change::start(&context, Scope::Partition(&wanted.name, partition_index), [action]);
-                let deleted = delete_before(&wanted.name, partition, query.offset);
-                change.finish(&deleted);
-                deleted
-            });
+            let deleted =
+                delete_on_leader(&context, &topic, &wanted.name, partition_index, query.offset, deadline).await;
             context.yield_if_due().await;
             let result = match deleted {
                 Ok(start) => DeleteRecordsPartitionResult { partition_index, low_watermark: Some(start), error: None },
@@ -376,8 +371,32 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
 }
 
+/// Waits until the records below `offset` are committed, and deletes them from this node's replica. Returns the new log
+/// start offset.
+async fn delete_on_leader(
+    context: &RequestContext,
+    topic: &Result<Arc<Topic>>,
+    name: &str,
+    index: u32,
+    offset: i64,
+    deadline: MonotonicTime,
+) -> Result<Offset> {
+    let committed = context.executor().timeout_at(deadline, until_deletable(topic, index, offset)).await;
+    with_leader(topic, index, None, |partition| {
+        // A failed wait is reported only here, so that an error about the topic or the leader takes precedence.
+        committed.unwrap_or(Err(codes::REQUEST_TIMED_OUT))?;
+        context.check_deadline()?;
+        let action = format!("delete the records of {name}-{index} before offset {offset}");
+        let change = Change::start(context, Scope::Partition(name, index), [action]);
+        let deleted = delete_before(name, partition, offset);
+        change.finish(&deleted);
+        deleted
+    })
+}
+
 /// Waits until the records below `offset` are committed, which they may not be after a write with `acks=1`.
 async fn until_deletable(topic: &Result<Arc<Topic>>, index: u32, offset: i64) -> Result<()> {
+    // With an unknown topic or a negative offset, there is nothing to wait for. The deletion deals with both.
     let (Ok(topic), Some(offset)) = (topic, Offset::from_i64(offset)) else { return Ok(()) };
     topic.replica(index)?.until_deletable(offset).await
 }

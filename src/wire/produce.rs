@@ -10,8 +10,19 @@
 //! 2. [`append_request`] writes it, and returns an [`Attempt`]: a future for its acknowledgement.
 //! 3. [`acknowledge`] waits for the attempt, and fills in the response.
 //!
-//! An idempotent producer sends further batches before it learns that one was rejected. The connection therefore
-//! remembers recent rejections in `rejected_batches`, and makes the producer retry the later batches too.
+//! # Batches that follow a rejected one
+//!
+//! An idempotent producer sends further batches before it learns that one was rejected. Suppose that it sends batch A
+//! with the sequences 0 to 9 and batch B with 10 to 19, and that A is rejected with a retriable error. B must then get
+//! a retriable error too, so that the producer sends both again in order. The partition alone would not do that:
+//!
+//! - If the partition does not know the producer, it accepts any sequence. It would append B, and then reject the retry
+//!   of A as out of order. [`check_order`] therefore stops B before the append.
+//! - If the partition knows the producer, it rejects B as out of order, which is not a retriable error.
+//!   [`record_rejection`] therefore replaces that error.
+//!
+//! For both checks, the connection remembers its recent rejections in `rejected_batches`. A is called the *predecessor*
+//! of B there: a rejected batch with the same partition and producer, and a lower sequence.
 
 use std::sync::Arc;
 
@@ -53,6 +64,8 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 const MAX_LISTED_BATCH_BYTES: usize = 1 << 20;
 const MAX_LISTED_BATCHES: usize = 100;
 const MAX_RECORD_ERRORS: usize = 10_000;
+/// An error after which every client sends the batch again. An idempotent producer retries its batches in order.
+const RETRY_BATCH: Error = codes::NOT_ENOUGH_REPLICAS;
 
 /// A partition as a request identifies it. Depending on the version, the request has the topic's name or its id.
 #[derive(Clone, Copy, Hash)]
@@ -62,10 +75,24 @@ struct PartitionKey<'a> {
     index: u32,
 }
 
-/// A batch that has passed the checks of this module, and goes to [`append_request`].
-struct SubmittedBatch<'a> {
-    key: PartitionKey<'a>,
-    records: &'a Bytes,
+/// The indexes of a batch in the lists of its request. The response lists its topics and partitions in the same order.
+#[derive(Clone, Copy)]
+struct BatchPosition {
+    topic: usize,
+    partition: usize,
+}
+
+impl BatchPosition {
+    /// Returns the batch's partition and its bytes.
+    fn in_request(self, request: &ProduceRequest) -> (PartitionKey<'_>, &Bytes) {
+        let topic = &request.topic_data[self.topic];
+        let batch = &topic.partition_data[self.partition];
+        (PartitionKey { topic_name: &topic.name, topic_id: topic.topic_id, index: batch.index }, &batch.records)
+    }
+
+    fn in_response(self, response: &mut ProduceResponse) -> &mut PartitionProduceResponse {
+        &mut response.responses[self.topic].partition_responses[self.partition]
+    }
 }
 
 /// The topic that receives the batches of one entry of a request, and the acknowledgement that they need.
@@ -84,18 +111,20 @@ impl Target {
     }
 }
 
-/// The result of [`check_batches`]. Both lists have one entry for each partition of `response` that has no error.
-struct CheckedRequest<'a> {
+/// The result of [`check_batches`].
+struct CheckedRequest {
+    /// Has an entry for every batch. Those of the batches that failed a check have their errors.
     response: ProduceResponse,
-    /// The arguments for [`append_request`].
+    /// The batches that passed, as arguments for [`append_request`]. It returns one attempt for each, in this order.
     batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
-    submitted: Vec<SubmittedBatch<'a>>,
+    /// The position of each of `batches`, and thus of each attempt.
+    positions: Vec<BatchPosition>,
 }
 
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
     let deadline = context.replication_deadline(request.timeout);
     let acks = decode_acks(request.acks);
-    let CheckedRequest { mut response, batches, submitted } = check_batches(&context, &request, deadline);
+    let CheckedRequest { mut response, batches, positions } = check_batches(&context, &request, deadline);
     if let Some(quota) = context.quota(QuotaType::Produce) {
         let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
         let bytes = partitions.map(|partition| partition.records.len()).sum();
@@ -105,18 +134,19 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
     let mut attempts = append_request(context.node().txn_client(), batches, version, &context).await;
-    for (batch, attempt) in submitted.iter().zip(&mut attempts) {
+    for (position, attempt) in positions.iter().zip(&mut attempts) {
+        let (key, batch) = position.in_request(&request);
         match attempt {
-            Ok(_) => record_append(&context, batch.key, batch.records),
-            Err(error) => *error = record_rejection(&context, batch.key, batch.records, error.clone()),
+            Ok(_) => record_append(&context, key, batch),
+            Err(error) => *error = record_rejection(&context, key, batch, error.clone()),
         }
     }
 
     if acks == Some(Acks::None) {
         return outcome_without_acks(&response, &attempts);
     }
-    list_invalid_records(&mut response, &attempts, &submitted);
-    Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)))
+    list_invalid_records(&request, &mut response, &positions, &attempts);
+    Outcome::Appended(Box::pin(acknowledge(context, response, positions, attempts, deadline)))
 }
 
 /// Applies the limits of the request and of its user while [`append_request`] runs.
@@ -168,11 +198,7 @@ pub(super) fn reserve_segment(context: &RequestContext, topic_id: TopicId, parti
 }
 
 /// Checks every batch of a request, and prepares the appends of those that pass.
-fn check_batches<'a>(
-    context: &RequestContext,
-    request: &'a ProduceRequest,
-    deadline: MonotonicTime,
-) -> CheckedRequest<'a> {
+fn check_batches(context: &RequestContext, request: &ProduceRequest, deadline: MonotonicTime) -> CheckedRequest {
     let checked_acks = match check_request(context, request) {
         Ok(()) => decode_acks(request.acks).ok_or(codes::INVALID_REQUIRED_ACKS),
         Err(error) => Err(error),
@@ -181,14 +207,14 @@ fn check_batches<'a>(
 
     let mut response = ProduceResponse::default();
     let mut batches = Vec::new();
-    let mut submitted = Vec::new();
-    for data in &request.topic_data {
+    let mut positions = Vec::new();
+    for (topic_position, data) in request.topic_data.iter().enumerate() {
         let target = match &checked_acks {
             Ok(acks) => find_topic(context, data).map(|topic| Target::new(topic, *acks)),
             Err(error) => Err(error.clone()),
         };
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());
-        for batch in &data.partition_data {
+        for (partition_position, batch) in data.partition_data.iter().enumerate() {
             let key = PartitionKey { topic_name: &data.name, topic_id: data.topic_id, index: batch.index };
             let mut partition = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
             match check_batch(context, &target, key, &batch.records) {
@@ -205,7 +231,7 @@ fn check_batches<'a>(
                         source: BatchSource::Remote { recompression: recompression(&target.topic, &batch.records) },
                     };
                     batches.push((Arc::clone(replica), batch.records.clone(), options));
-                    submitted.push(SubmittedBatch { key, records: &batch.records });
+                    positions.push(BatchPosition { topic: topic_position, partition: partition_position });
                 }
                 Err(error) => {
                     let error = record_rejection(context, key, &batch.records, error);
@@ -217,7 +243,7 @@ fn check_batches<'a>(
         let name = data.name.clone();
         response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
     }
-    CheckedRequest { response, batches, submitted }
+    CheckedRequest { response, batches, positions }
 }
 
 /// Returns how to convert `batch`, if the topic requires a codec and the batch has a different one.
@@ -267,8 +293,7 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
     }
     // If this node is not the leader, report that instead, so that the client looks for the leader.
     replica.check_leader(None)?;
-    // This error is retriable, and an idempotent producer retries its batches in order.
-    Err(codes::NOT_ENOUGH_REPLICAS)
+    Err(RETRY_BATCH)
 }
 
 /// Forgets the earlier rejections of the batch's producer in this partition.
@@ -283,10 +308,13 @@ fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) 
 fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], error: Error) -> Error {
     let Ok(header) = BatchHeader::parse(batch) else { return error };
     let mut rejected = context.session.rejected_batches.lock();
-    if matches!(error, Error::OutOfOrderSequence { .. }) && rejected.may_await_retry(key, &header, context.started_at) {
-        return codes::NOT_ENOUGH_REPLICAS;
+    if matches!(error, Error::OutOfOrderSequence { .. }) {
+        let predecessor_may_be_retried = rejected.may_await_retry(key, &header, context.started_at);
+        if predecessor_may_be_retried {
+            return RETRY_BATCH;
+        }
     }
-    let is_retriable = codes::is_retriable_for_produce(&to_code(&error));
+    let is_retriable = codes::is_retriable_for_produce(&error_for_producer(&error));
     rejected.insert(key, &header, is_retriable, context.executor().now());
     error
 }
@@ -309,18 +337,20 @@ fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<T
 }
 
 /// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them from
-/// the rest of their batch. `attempts` has one entry for each partition of `response` that has no error yet.
+/// the rest of their batch.
 fn list_invalid_records(
+    request: &ProduceRequest,
     response: &mut ProduceResponse,
+    positions: &[BatchPosition],
     attempts: &[Result<Attempt>],
-    submitted: &[SubmittedBatch<'_>],
 ) {
     let mut budget = MAX_RECORD_ERRORS;
-    let entries = partitions_without_error(response).zip(submitted).zip(attempts);
-    let invalid = entries.filter(|(_, attempt)| matches!(attempt, Err(Error::NullKey { .. })));
-    for ((partition, batch), _) in invalid.take(MAX_LISTED_BATCHES) {
-        partition.record_errors = records_without_key(batch.records, budget);
-        budget -= partition.record_errors.len();
+    let invalid = positions.iter().zip(attempts).filter(|(_, attempt)| matches!(attempt, Err(Error::NullKey { .. })));
+    for (position, _) in invalid.take(MAX_LISTED_BATCHES) {
+        let (_, batch) = position.in_request(request);
+        let record_errors = records_without_key(batch, budget);
+        budget -= record_errors.len();
+        position.in_response(response).record_errors = record_errors;
     }
 }
 
@@ -341,49 +371,39 @@ fn records_without_key(records: &Bytes, limit: usize) -> Vec<BatchIndexAndErrorM
     entries
 }
 
-fn partitions_without_error(response: &mut ProduceResponse) -> impl Iterator<Item = &mut PartitionProduceResponse> {
-    let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
-    partitions.filter(|partition| partition.error.is_none())
-}
-
-/// Waits for the attempts and completes the response. `attempts` has one entry for each partition of `response` that
-/// has no error yet.
+/// Waits for each attempt, and puts its result at its position in the response.
 async fn acknowledge(
     context: RequestContext,
     mut response: ProduceResponse,
+    positions: Vec<BatchPosition>,
     attempts: Vec<Result<Attempt>>,
     deadline: MonotonicTime,
 ) -> Outcome {
-    let mut attempts = attempts.into_iter();
-    for topic in &mut response.responses {
-        for partition in &mut topic.partition_responses {
-            if partition.error.is_some() {
-                continue;
+    for (position, attempt) in positions.into_iter().zip(attempts) {
+        let result = match attempt {
+            Ok(attempt) => {
+                let acknowledged = context.executor().timeout_at(deadline, attempt).await;
+                acknowledged.unwrap_or(Err(codes::REQUEST_TIMED_OUT))
             }
-            let Some(attempt) = attempts.next() else { continue };
-            let result = match attempt {
-                Ok(attempt) => {
-                    let acknowledged = context.executor().timeout_at(deadline, attempt).await;
-                    acknowledged.unwrap_or(Err(codes::REQUEST_TIMED_OUT))
-                }
-                Err(error) => Err(error),
-            };
-            match result {
-                Ok(appended) => {
-                    partition.base_offset = Some(appended.base_offset);
-                    partition.log_append_time = appended.append_time;
-                }
-                Err(error) => {
-                    partition.error = Some(to_code(&error));
-                    partition.error_message = invalid_batch_message(&error);
-                }
+            Err(error) => Err(error),
+        };
+        let partition = position.in_response(&mut response);
+        match result {
+            Ok(appended) => {
+                partition.base_offset = Some(appended.base_offset);
+                partition.log_append_time = appended.append_time;
+            }
+            Err(error) => {
+                partition.error = Some(error_for_producer(&error));
+                partition.error_message = invalid_batch_message(&error);
             }
         }
     }
     Outcome::respond(&response, context.version)
 }
 
-fn to_code(error: &Error) -> Error {
+/// Returns an error without a message, which has the code that producers expect for a failed append.
+fn error_for_producer(error: &Error) -> Error {
     match error {
         Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
         // The transaction could not be verified. Kafka uses this code because every client retries after it.

@@ -157,27 +157,13 @@ fn apply_counts(
     topic: &CreatableTopic,
     config: &mut TopicConfig,
 ) -> Result<Vec<Vec<NodeId>>> {
-    let mut partitions = topic.num_partitions;
-    let mut factor = topic.replication_factor;
-    let by_index: SortedMap<_, _> =
-        topic.assignments.iter().map(|entry| (entry.partition_index, &entry.broker_ids)).collect();
-    let assignments: Vec<_> = by_index.values().map(|replicas| Vec::clone(replicas)).collect();
-    if let Some(first) = assignments.first() {
-        if partitions.is_some() || factor != DEFAULT_REPLICATION_FACTOR {
-            return Err(Error::invalid_request(
-                "specify either the assignments, or the counts of partitions and replicas",
-            ));
+    let assignments = requested_assignments(context, topic)?;
+    let (partitions, factor) = match assignments.first() {
+        Some(first) => {
+            (Some(u32::try_from(assignments.len()).unwrap_or(u32::MAX)), i16::try_from(first.len()).unwrap_or(i16::MAX))
         }
-        let count = u32::try_from(topic.assignments.len()).unwrap_or(u32::MAX);
-        let is_consecutive = by_index.keys().copied().eq(0..count);
-        if !is_consecutive {
-            return Err(invalid_assignment("the partitions must be numbered consecutively from 0"));
-        }
-        check_assignments(context, &assignments, count, u32::try_from(first.len()).unwrap_or(u32::MAX))?;
-        partitions = Some(count);
-        factor = i16::try_from(first.len()).unwrap_or(i16::MAX);
-    }
-
+        None => (topic.num_partitions, topic.replication_factor),
+    };
     if let Some(count) = partitions {
         if matches!(non_negative(count), None | Some(0)) {
             return Err(codes::with_message(&codes::INVALID_PARTITIONS, "a topic needs at least one partition"));
@@ -188,6 +174,24 @@ fn apply_counts(
         config.replication_factor = Some(check_replication_factor(context, factor)?);
     }
 
+    Ok(assignments)
+}
+
+/// Returns the replicas that the client chose, by partition index. The list is empty if the client chose none.
+fn requested_assignments(context: &RequestContext, topic: &CreatableTopic) -> Result<Vec<Vec<NodeId>>> {
+    let by_index: SortedMap<_, _> =
+        topic.assignments.iter().map(|entry| (entry.partition_index, &entry.broker_ids)).collect();
+    let assignments: Vec<_> = by_index.values().map(|replicas| Vec::clone(replicas)).collect();
+    let Some(first) = assignments.first() else { return Ok(assignments) };
+    if topic.num_partitions.is_some() || topic.replication_factor != DEFAULT_REPLICATION_FACTOR {
+        return Err(Error::invalid_request("specify either the assignments, or the counts of partitions and replicas"));
+    }
+    let count = u32::try_from(topic.assignments.len()).unwrap_or(u32::MAX);
+    let is_consecutive = by_index.keys().copied().eq(0..count);
+    if !is_consecutive {
+        return Err(invalid_assignment("the partitions must be numbered consecutively from 0"));
+    }
+    check_assignments(context, &assignments, count, u32::try_from(first.len()).unwrap_or(u32::MAX))?;
     Ok(assignments)
 }
 
@@ -257,6 +261,7 @@ async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) ->
             let deleted = admin::call(context, &name, Command::DeleteTopicById { id }).await;
             topic.name = Some(name);
             match deleted? {
+                // The topic was deleted in the meantime.
                 Reply::Conflict => Err(Error::Other(OtherError::UnknownTopicId { id })),
                 Reply::Done => Ok(()),
                 _ => Err(Reply::UNEXPECTED),
@@ -429,6 +434,7 @@ impl Elections<'_> {
         }
         let is_still_needed = self.check_needed(topic, index).is_ok();
         if is_still_needed {
+            // If the command has failed, report its error. Otherwise the preferred replica could not be elected.
             preferred.clone()?;
             return Err(codes::PREFERRED_LEADER_NOT_AVAILABLE);
         }

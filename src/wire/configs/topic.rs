@@ -123,25 +123,33 @@ impl<'a> ConfigEditor<'a> {
     pub(in crate::wire) fn finish(self) -> Result<TopicConfig> {
         let Self { context, current, overrides } = self;
         let mut config = current.with_overrides(overrides)?;
-        let replicas = replica_count(context, current);
-        let is_cluster = context.node().env().cluster().is_some();
-        let requested = config.requested_min_insync_replicas();
-        if requested == current.requested_min_insync_replicas() {
-            // The setting is unchanged, so keep the minimum in effect, which the controller may have chosen.
-            config.min_insync_replicas = current.min_insync_replicas;
-        } else if requested.is_none() && is_cluster {
-            config.min_insync_replicas = Some(default_min_isr(replicas));
-        }
-        if config.min_insync_replicas.is_some_and(|min_isr| min_isr > replicas) {
-            config.min_insync_replicas = Some(replicas);
-            // For a new topic without a replication factor, `replicas` is the number of nodes that this node knows. The
-            // controller may know more. Fix the factor, so that the controller cannot choose more replicas than the
-            // minimum was lowered to.
-            if is_cluster {
-                config.replication_factor = Some(replicas);
-            }
-        }
+        update_min_isr(context, current, &mut config);
         Ok(config)
+    }
+}
+
+/// Sets the field `min_insync_replicas` of a changed `config` to the minimum that takes effect.
+fn update_min_isr(context: &RequestContext, current: &TopicConfig, config: &mut TopicConfig) {
+    let replicas = replica_count(context, current);
+    let is_cluster = context.node().env().cluster().is_some();
+    let requested = config.requested_min_insync_replicas();
+    if requested == current.requested_min_insync_replicas() {
+        // The setting is unchanged, so keep the minimum in effect, which the controller may have chosen.
+        config.min_insync_replicas = current.min_insync_replicas;
+    } else if requested.is_none() && is_cluster {
+        // The client has deleted the setting.
+        config.min_insync_replicas = Some(default_min_isr(replicas));
+    }
+
+    let exceeds_replicas = config.min_insync_replicas.is_some_and(|min_isr| min_isr > replicas);
+    if exceeds_replicas {
+        config.min_insync_replicas = Some(replicas);
+        // Suppose that a new topic requests a minimum of 3 and no replication factor, and that this node knows 2 nodes.
+        // The minimum becomes 2. The controller may know 3 nodes and choose 3 replicas, with which the minimum should
+        // have stayed 3. Setting the factor to 2 prevents that.
+        if is_cluster {
+            config.replication_factor = Some(replicas);
+        }
     }
 }
 
@@ -164,6 +172,7 @@ pub(super) fn describe_setting(context: &RequestContext, config: &TopicConfig, s
         built_in = default_min_isr(replica_count(context, config)).to_string();
         value = value.or((setting.format)(config));
     }
+    // A value that is neither an override nor built in was the server's default when the topic was created.
     let config_source = if config.overrides().contains_key(setting.key) {
         DYNAMIC_TOPIC_CONFIG
     } else if value.as_ref().is_some_and(|value| *value != built_in) {

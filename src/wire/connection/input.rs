@@ -82,7 +82,8 @@ impl InputBuffer {
         }
 
         let capacity = self.capacity();
-        if self.end == capacity {
+        let is_full = self.end == capacity;
+        if is_full {
             let new_capacity = self.grown_capacity(needed);
             // Subscribe first, so that no release is missed.
             self.subscription = Some(self.reservation.pool().subscribe(context.waker().clone()));
@@ -125,6 +126,9 @@ impl InputBuffer {
     }
 
     /// Returns the next capacity of a full buffer, for a frame of `needed` bytes.
+    ///
+    /// For a frame of 300 KiB, a new buffer grows to 512 KiB at once. For a frame of 10 MiB, it grows to 2, 4, 8 and
+    /// 10 MiB, each time that it is full.
     fn grown_capacity(&self, needed: usize) -> usize {
         let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(UNPOOLED_BYTES) } else { needed };
         // Beyond `STEP_BYTES`, only double the buffer, so that a client must send the bytes for which it takes memory.
@@ -141,7 +145,9 @@ impl InputBuffer {
             return false;
         }
         let capacity = self.capacity();
-        capacity > STEP_BYTES || (capacity > UNPOOLED_BYTES && self.reservation.pool().is_scarce())
+        let is_too_large_to_keep = capacity > STEP_BYTES;
+        let uses_pool = capacity > UNPOOLED_BYTES;
+        is_too_large_to_keep || (uses_pool && self.reservation.pool().is_scarce())
     }
 
     fn reallocate(&mut self, capacity: usize) {

@@ -97,7 +97,8 @@ impl Shared {
 pub struct Connection {
     shared: Arc<Shared>,
     session: ProcessLocal<Arc<Session>>,
-    /// Counts this connection towards `max_connections`. Until the connection is established, a new one can evict it.
+    /// Counts this connection towards `max_connections`. The connection is *established* once its client has logged in
+    /// or, without passwords, has sent a request. Until then, a new connection can evict it.
     slot: ProcessLocal<Slot>,
     sasl: SaslState,
     login: Option<Login>,
@@ -273,7 +274,8 @@ impl Connection {
         }
     }
 
-    /// Sets a deadline for the latest output if it holds memory that other clients may need.
+    /// Sets a deadline for the latest output if it holds memory from a pool that is *scarce*, which means that so
+    /// much of the pool is reserved that another user's message may not fit.
     fn limit_time_to_read(&mut self) {
         let is_scarce = |reservation: &Reservation| !reservation.is_empty() && reservation.pool().is_scarce();
         if is_scarce(&self.message_memory) || self.unsent.records.as_ref().is_some_and(is_scarce) {
@@ -358,7 +360,12 @@ impl Connection {
     /// response, so the later requests wait for it.
     fn mute_if_throttled(&mut self) {
         let until = MonotonicTime(self.session.throttled_until.load(Ordering::Relaxed));
-        if until <= self.muted_until.unwrap_or_default() {
+        // `throttled_until` is zero until the first throttle, and only grows.
+        let is_new_throttle = match self.muted_until {
+            Some(previous) => until > previous,
+            None => until > MonotonicTime::default(),
+        };
+        if !is_new_throttle {
             return;
         }
         self.muted_until = Some(until);
@@ -407,8 +414,10 @@ impl Connection {
                 Ok(mut request) => {
                     request.is_pipelined = is_pipelined;
                     if is_pipelined {
+                        // Append now, so that the next iteration can start another request.
                         request.poll_handler(context);
                     } else {
+                        // The request holds the copy of its frame.
                         request.bytes += size;
                     }
                     self.in_flight.push_back(request);
@@ -432,7 +441,10 @@ impl Connection {
             return false;
         }
         match self.in_flight.back() {
-            Some(previous) => is_pipelined && previous.is_pipelined && !matches!(previous.state, State::Running(_)),
+            Some(previous) => {
+                let is_previous_appending = matches!(previous.state, State::Running(_));
+                is_pipelined && previous.is_pipelined && !is_previous_appending
+            }
             None => true,
         }
     }
@@ -444,7 +456,8 @@ impl Connection {
 
     /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
-        // The users can have changed since the client connected or logged in.
+        // Since the client connected, the server may have begun to require a login, or the client's user may have been
+        // changed or removed.
         if self.sasl == SaslState::Complete && !self.session.accounts().admits(self.login.as_ref()) {
             return Err(Disconnect::Unauthenticated);
         }

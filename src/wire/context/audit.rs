@@ -2,6 +2,9 @@
 //!
 //! Each user has a separate limit for each kind of event, so a flood hides neither the events of other users, nor
 //! successful changes behind failed ones.
+//!
+//! Suppose that a user is denied 50 times within one [`INTERVAL`]. The first 20 denials are logged, and then a notice
+//! that further ones are omitted. At the end of the interval, a *summary* reports that 30 of 50 were omitted.
 
 use std::fmt::{self, Display};
 use std::mem;
@@ -19,7 +22,7 @@ use crate::wire::security::{Operation, Resource};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The number of pairs of user and kind that are counted separately in an interval. All further users share one count
 /// for each kind.
-const MAX_LIMITS: usize = 100;
+const MAX_SEPARATE_COUNTS: usize = 100;
 /// The length limit of each part of an event that a client can choose.
 const MAX_CHARACTERS: usize = 500;
 
@@ -57,7 +60,13 @@ pub(in crate::wire) struct Change<'a> {
     scope: Scope<'a>,
     /// Each of these gets its own event.
     actions: Vec<String>,
-    result: Option<Result<(), String>>,
+    result: ChangeResult,
+}
+
+enum ChangeResult {
+    Unknown,
+    Done,
+    Failed { reason: String },
 }
 
 impl<'a> Change<'a> {
@@ -66,15 +75,18 @@ impl<'a> Change<'a> {
         scope: Scope<'a>,
         actions: impl Into<Vec<String>>,
     ) -> Self {
-        Self { context, scope, actions: actions.into(), result: None }
+        Self { context, scope, actions: actions.into(), result: ChangeResult::Unknown }
     }
 
     pub(in crate::wire) fn finish<T>(mut self, result: &Result<T, impl Display>) {
-        self.result = Some(result.as_ref().map(|_| ()).map_err(|error| shorten(&error.to_string())));
+        self.result = match result {
+            Ok(_) => ChangeResult::Done,
+            Err(error) => ChangeResult::Failed { reason: shorten(&error.to_string()) },
+        };
     }
 
     pub(in crate::wire) fn fail(mut self, reason: &str) {
-        self.result = Some(Err(reason.to_owned()));
+        self.result = ChangeResult::Failed { reason: reason.to_owned() };
     }
 }
 
@@ -82,9 +94,9 @@ impl Drop for Change<'_> {
     fn drop(&mut self) {
         let fields = self.scope.fields();
         let (kind, fields, outcome) = match &self.result {
-            Some(Ok(())) => (Kind::Change, fields, "done"),
-            Some(Err(reason)) => (Kind::Failure, fields.error(reason), "failed"),
-            None => (Kind::Change, fields, "the request ended before its result was known"),
+            ChangeResult::Done => (Kind::Change, fields, "done"),
+            ChangeResult::Failed { reason } => (Kind::Failure, fields.error(reason), "failed"),
+            ChangeResult::Unknown => (Kind::Change, fields, "the request ended before its result was known"),
         };
         for action in &self.actions {
             log(self.context, kind, fields, action, outcome);
@@ -185,7 +197,7 @@ fn shorten(text: &str) -> String {
     start.replace(char::is_control, " ") + ellipsis
 }
 
-/// The numbers of events by user and kind. `None` stands for the users beyond [`MAX_LIMITS`].
+/// The numbers of events by user and kind. `None` stands for the users beyond [`MAX_SEPARATE_COUNTS`].
 type Counts = SortedMap<(Option<String>, Kind), u64>;
 
 /// Counts the events of a server's current interval.
@@ -208,7 +220,7 @@ impl AuditLimits {
     /// Counts an event, and returns the new count.
     fn count(&mut self, user: &str, kind: Kind) -> u64 {
         let mut key = (Some(user.to_owned()), kind);
-        if self.counts.len() >= MAX_LIMITS && !self.counts.contains_key(&key) {
+        if self.counts.len() >= MAX_SEPARATE_COUNTS && !self.counts.contains_key(&key) {
             key = (None, kind);
         }
         let count = self.counts.entry(key).or_default();

@@ -109,7 +109,9 @@ pub(super) struct Session {
     pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
     pub(super) host: String,
+    /// Keeps a producer's later batches from overtaking one that was rejected.
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
+    /// The latest result of [`RequestContext::match_pattern`].
     pub(super) cached_matches: Arc<Mutex<Option<CachedMatches>>>,
     pub(super) producer: Arc<Mutex<Option<TopicProducer>>>,
 }
@@ -311,10 +313,10 @@ impl RequestContext {
     /// Counts `bytes` against `quota`. Returns the throttle time, for which the connection starts no other request.
     pub(super) fn charge(&self, quota: Quota, bytes: usize) -> Duration {
         let clock = self.node().clock();
-        let excess = self.session.server.quota_usage.record(quota, bytes, clock.as_ref());
+        let time_until_within_quota = self.session.server.quota_usage.record(quota, bytes, clock.as_ref());
         // A throttled connection may stop reading, and then does not notice that its client has left. Limit the
         // throttle time, so that such a connection does not stay open for long.
-        let throttle_time = excess.min(self.config().idle_timeout);
+        let throttle_time = time_until_within_quota.min(self.config().idle_timeout);
         if !throttle_time.is_zero() {
             let until = clock.monotonic().after(throttle_time);
             self.session.throttled_until.fetch_max(until.0, Ordering::Relaxed);

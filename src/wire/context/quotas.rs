@@ -3,6 +3,8 @@
 //! The clients that share a quota fill one leaky bucket, which drains at the quota's rate. A client that overfills it
 //! gets its response at once, along with a throttle time. Its connection starts no other request during that time
 //! (KIP-219).
+//!
+//! With a quota of 1 MB/s, the bucket holds 10 MB. A client that sends 13 MB at once is throttled for 3 seconds.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU64;
@@ -47,7 +49,9 @@ pub(in crate::wire) struct Entity<'a> {
 }
 
 impl<'a> Entity<'a> {
-    /// Returns the entity's name in the metadata. For example, `3:ann*:` is user `ann` with the default client id.
+    /// Returns the entity's name in the metadata, which is the user followed by the client id. Each is a length, a
+    /// colon and a name, or `*:` for the default, or `:` if absent. For example, `3:ann*:` is user `ann` with the
+    /// default client id.
     pub(in crate::wire) fn encode(self) -> String {
         self.user.encode() + &self.client_id.encode()
     }
@@ -115,7 +119,7 @@ impl<'a> Selector<'a> {
 pub(in crate::wire) struct Quota {
     bytes_per_second: NonZeroU64,
     bucket: BucketId,
-    /// The bucket to use if there is no room for `bucket`.
+    /// The bucket to use if `bucket` does not exist, and there are already [`MAX_BUCKETS`].
     overflow_bucket: BucketId,
 }
 
@@ -123,8 +127,9 @@ impl Quota {
     /// Returns the quota of the most specific entity that matches the client.
     pub(super) fn find(settings: &Settings, quota_type: QuotaType, principal: &str, client: &str) -> Option<Self> {
         let name = quota_type.setting();
-        // The first test is redundant, but saves an allocation in the usual case.
-        if settings.entries().is_empty() || settings.entities(name).next().is_none() {
+        // Usually there are no settings at all. Testing for that first saves an allocation.
+        let has_no_quotas = settings.entries().is_empty() || settings.entities(name).next().is_none();
+        if has_no_quotas {
             return None;
         }
         for user in Selector::matching(principal) {
@@ -164,7 +169,9 @@ impl QuotaUsage {
             bucket.throttle.record(bytes as u64, quota.bytes_per_second, now);
         }
         bucket.empty_at = bucket.throttle.empty_at(quota.bytes_per_second);
-        bucket.empty_at.since(now).saturating_sub(BURST)
+        // A bucket that is exactly full takes `BURST` to drain. Any longer time is due to the excess.
+        let drain_time = bucket.empty_at.since(now);
+        drain_time.saturating_sub(BURST)
     }
 }
 

@@ -7,6 +7,10 @@
 //! [`Account`]. Nothing is subtracted when the request fails, or when state is deleted or expires, so the account
 //! overestimates. Whenever it has doubled or seems full, it is *measured*: its total is computed anew from the current
 //! size of each item. A request that stores nothing new is never refused.
+//!
+//! Suppose that the limit is 10 MiB, and that a user creates 8 MiB of topics and deletes them. The account still has
+//! 8 MiB. A later request for 4 MiB does not seem to fit, so the account is measured. It drops to almost zero, and the
+//! request is accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +33,7 @@ const PARTITION_BYTES: usize = 8 << 10;
 const FREE_SETTINGS_BYTES: usize = 1 << 10;
 /// The estimated memory of one segment.
 pub(in crate::wire) const SEGMENT_BYTES: usize = 1 << 10;
-/// A larger segment does not count, because the disk limits their number.
+/// The size on disk up to which a segment counts. The disk itself limits the number of larger segments.
 pub(in crate::wire) const MAX_SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 /// The number of times that a string counts, because indexes, records and responses repeat it.
 const COPIES: usize = 4;
@@ -107,6 +111,7 @@ struct Account {
 }
 
 impl Account {
+    /// Returns the total that the account would have after reserving `item` and `growth`.
     fn bytes_with(&self, item: &Item, growth: usize) -> usize {
         let added = if self.items.contains_key(item) { 0 } else { item.base_bytes() };
         self.bytes.saturating_add(added).saturating_add(growth)
@@ -130,11 +135,14 @@ impl Account {
         self.bytes = 0;
         for (item, reserved_at) in std::mem::take(&mut self.items) {
             let age = now.since(reserved_at);
-            let content_bytes = item.content_bytes(node, age);
-            if content_bytes.is_some() || age < CREATION_TIME {
-                self.bytes += item.base_bytes() + content_bytes.unwrap_or(0);
-                self.items.insert(item, reserved_at);
-            }
+            let content_bytes = match item.content_bytes(node, age) {
+                Some(bytes) => bytes,
+                // The item's request may yet create it.
+                None if age < CREATION_TIME => 0,
+                None => continue,
+            };
+            self.bytes += item.base_bytes() + content_bytes;
+            self.items.insert(item, reserved_at);
         }
         self.measured_bytes = self.bytes;
         self.next_measurement = node.clock().monotonic().after(MEASURE_INTERVAL);
@@ -196,8 +204,8 @@ impl Item {
         }
     }
 
-    /// Returns the part of the size that can change, or `None` if this node cannot find the item. `age` is the time
-    /// since the item's latest reservation.
+    /// Returns the part of the size that can change, or `None` if this node cannot find the item. `Some(0)` thus means
+    /// that the item still counts, with only its base size. `age` is the time since the item's latest reservation.
     fn content_bytes(&self, node: &Node, age: Duration) -> Option<usize> {
         let groups = node.groups().local_coordinator().for_clients();
         match self {
@@ -208,10 +216,8 @@ impl Item {
             Self::Segments(topic, index) => {
                 let topic = node.local_topics().get_by_id(*topic).ok()?;
                 let state = topic.replica(*index).ok()?.partition().log_state();
-                Some(
-                    SEGMENT_BYTES
-                        * state.sealed_segment_sizes().filter(|size| *size <= MAX_SMALL_SEGMENT_BYTES).count(),
-                )
+                let small_segments = state.sealed_segment_sizes().filter(|size| *size <= MAX_SMALL_SEGMENT_BYTES);
+                Some(SEGMENT_BYTES * small_segments.count())
             }
             Self::Offsets(group) => groups.estimate(group, |shard| shard.offsets_bytes(group)),
             Self::Members(group) => groups.estimate(group, |shard| shard.members_bytes(group)),
@@ -225,7 +231,8 @@ impl Item {
                 };
                 // A transaction can add a partition without writing to it. The partition then gets the producer's state
                 // only from the marker that ends the transaction, so count the item for as long as that can take.
-                (has_state || age < MAX_TRANSACTION_TIMEOUT + CREATION_TIME).then_some(0)
+                let may_get_marker = age < MAX_TRANSACTION_TIMEOUT + CREATION_TIME;
+                (has_state || may_get_marker).then_some(0)
             }
         }
     }

@@ -66,6 +66,7 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
 }
 
 pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
+    // Since version 5, the request must name the protocol (KIP-559).
     if context.version >= 5 && (request.protocol_type.is_none() || request.protocol_name.is_none()) {
         return SyncGroupResponse { error: Some(codes::INCONSISTENT_GROUP_PROTOCOL), ..SyncGroupResponse::default() };
     }
@@ -153,15 +154,27 @@ async fn leave(
     }
 
     // No classic member was removed, so the group may use the consumer protocol.
+    remove_consumer_members(context, group, names, &mut results).await?;
+    Ok(results)
+}
+
+/// If the group uses the consumer protocol (KIP-848), removes the members that `names` identify by sending a leaving
+/// heartbeat for each. `results` has an entry for each name, which becomes `Ok` if the name identifies a member.
+async fn remove_consumer_members(
+    context: &RequestContext,
+    group: &str,
+    names: &[MemberName],
+    results: &mut [std::result::Result<(), NameProblem>],
+) -> Result<()> {
     let reply = execute(context, Command::Describe { group: group.to_owned() }).await;
-    let Ok(description) = reply.and_then(state_machine::Reply::into_description) else { return Ok(results) };
+    let Ok(description) = reply.and_then(state_machine::Reply::into_description) else { return Ok(()) };
     if description.protocol != GroupProtocol::Consumer {
-        return Ok(results);
+        return Ok(());
     }
     for member in description.members {
         let details = member.details.unwrap_or_default();
         let instance_id = details.instance_id.as_deref();
-        let entry = names.iter().zip(&mut results).find(|(name, _)| refers_to(name, &member.member_id, instance_id));
+        let entry = names.iter().zip(&mut *results).find(|(name, _)| refers_to(name, &member.member_id, instance_id));
         let Some((_, result)) = entry else { continue };
         *result = Ok(());
         let leave = state_machine::HeartbeatRequest {
@@ -173,7 +186,7 @@ async fn leave(
         };
         execute(context, Command::Heartbeat(Box::new(leave))).await?;
     }
-    Ok(results)
+    Ok(())
 }
 
 /// Returns `true` if `name` identifies the member with these ids. An instance id suffices without a member id.

@@ -137,6 +137,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let submitted = if offsets.is_empty() {
         None
     } else {
+        // A client that is not a member of the group, such as an admin client, sends a negative generation.
         let epoch = request.generation_id_or_member_epoch.and_then(non_negative);
         let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
@@ -146,6 +147,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
         let error = match submitted {
             Some(Ok(commit)) => commit.await.err(),
             Some(Err(error)) => Some(error),
+            // No offset has passed the checks, so every partition already has its error.
             None => None,
         };
         if let Some(error) = error {
@@ -163,6 +165,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
 fn check_commit(context: &RequestContext, group: &str, retention_ms: i64) -> Result<()> {
     check_group(context, Operation::Read, group)?;
     let Some(retention) = context.node().groups().local_coordinator().offsets_retention() else { return Ok(()) };
+    // A negative value asks for the default.
     if u128::try_from(retention_ms).is_ok_and(|requested| requested > retention.as_millis()) {
         return Err(codes::INVALID_REQUEST);
     }
@@ -261,6 +264,7 @@ async fn fetch_groups(
 ) -> Vec<OffsetFetchResponseGroup> {
     let mut responses = Vec::new();
     let mut seen = SortedSet::new();
+    // The limits apply to the total of this group and all earlier ones.
     let mut requested_partitions = 0;
     for group in groups {
         let is_new = seen.insert(group.group_id.clone());
@@ -270,7 +274,8 @@ async fn fetch_groups(
         for topic in group.topics.iter().flatten() {
             requested_partitions += topic.partition_indexes.len();
         }
-        if group.topics.is_none() || requested_partitions > MAX_PARTITIONS_WITHOUT_PERMIT {
+        let fetches_all_offsets = group.topics.is_none();
+        if fetches_all_offsets || requested_partitions > MAX_PARTITIONS_WITHOUT_PERMIT {
             // Waiting for the permit fails only at the deadline. The fetch below then fails too, and reports the
             // timeout in the fields that this version of the response has.
             let _ = context.acquire_scan_permit().await;
@@ -467,8 +472,9 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
     if requested_partitions > MAX_ENTRIES {
         return Err(codes::INVALID_REQUEST);
     }
-    // Deleting no offsets only checks the group. Do that first, because an empty group disappears with its last offset,
-    // so the loop below has to ignore `UnknownGroup`.
+    // A group without members disappears with its last offset. If one topic has the last offsets, the deletion for the
+    // next topic fails with `UnknownGroup`, which the loop below must therefore ignore. To report a group that did not
+    // exist at all, first send a deletion of no offsets, which only checks the group.
     execute(context, Command::DeleteOffsets { group: group.clone(), partitions: Vec::new() }).await?;
     let mut results = Vec::new();
     for requested in topics {

@@ -61,6 +61,7 @@ pub(super) struct Client {
     stream: Box<dyn Stream>,
     handshake: Option<Box<Handshake>>,
     certificate: Option<ClientCertificate>,
+    /// The responses that the socket has not yet accepted in full.
     unsent: Option<Output>,
     /// Whether the previous step ended without asking for responses.
     has_deferred_output: bool,
@@ -117,7 +118,8 @@ impl Client {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.output_times[0].is_some_and(|time| SystemClock.monotonic().since(time) < BUSY_INTERVAL)
+        let [second_to_last, _] = self.output_times;
+        second_to_last.is_some_and(|time| SystemClock.monotonic().since(time) < BUSY_INTERVAL)
     }
 
     /// Returns how long the client may wait for its next step.
@@ -209,8 +211,9 @@ impl Client {
         self.unsent = Some(output);
         self.send()?;
         self.output_times = [self.output_times[1], Some(SystemClock.monotonic())];
-        // Taking an output allows the next request to start, so continue even if the socket is full. If that request
-        // started only after the wait, it would renew the idle timeout of a client that is not reading its responses.
+        // Continue even if the socket is full, so that the next buffered request starts now. Starting a request renews
+        // the idle timeout. If the client is not reading and this step waited, the request would start only when the
+        // timeout ends the wait, and the client would get a second timeout instead of being disconnected.
         Ok(Step::Continue)
     }
 

@@ -109,6 +109,7 @@ impl<S: Read + Write> AdminClient<S> {
             return Err(AdminError::Rejected { code: codes::of(&error), message, cause: None });
         }
         let Some(hash) = mechanism.scram_hash() else {
+            // The mechanism is PLAIN, which has a single message.
             self.exchange_token(&format!("\0{user}\0{password}"))?;
             return Ok(());
         };
@@ -374,8 +375,12 @@ impl<S: Read + Write> AdminClient<S> {
             let fetched = fetched.map_err(|error| AdminError::from_failure(Failure::new(&error)))?;
             // Decoding stops early if the batches exceed the limit for their decompressed size.
             let is_partial = fetched.next_offset() < next.offset;
-            let rest = Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch(), ..next };
-            return Ok((fetched, if is_partial { rest } else { next }));
+            let next = if is_partial {
+                Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch(), ..next }
+            } else {
+                next
+            };
+            return Ok((fetched, next));
         }
     }
 
@@ -390,6 +395,7 @@ impl<S: Read + Write> AdminClient<S> {
         let reject = |error| AdminError::from_failure(Failure::new(&error));
         let mut batch = BatchBuilder::new();
         let mut choices = Vec::with_capacity(records.len());
+        // If a record cannot be encoded, only those before it are sent. This is its index and its error.
         let mut invalid_record = None;
         for record in records {
             if let Err(error) = batch.push(record) {
@@ -628,6 +634,7 @@ fn check_topic_result(topic: &str, operation: Operation, error: Option<Error>, m
     Err(AdminError::Rejected { code, message, cause: None })
 }
 
+/// Returns the entry of a response to a request that had one entry.
 fn only<T>(mut entries: Vec<T>) -> Result<T> {
     entries.pop().ok_or(AdminError::InvalidResponse)
 }

@@ -1,4 +1,5 @@
-//! Handles the requests that administer the cluster. [`respond`] authorizes each one before its handler runs.
+//! Handles the requests that administer the cluster. [`respond`] authorizes each one before its handler runs, and
+//! records it in the audit log unless it only reads.
 
 use std::fmt;
 use std::ops::Range;
@@ -115,6 +116,7 @@ impl Handle for ListReassignments {
 
 impl Handle for CancelReassignments {
     async fn handle(self, context: &RequestContext) -> Result<Done> {
+        // A target of `None` cancels the partition's reassignment.
         let targets = self.partitions.into_iter().map(|partition| (partition, None)).collect();
         operations(context)?.execute(Command::AlterReassignments { targets, throttle: None }).await?;
         Ok(Done {})

@@ -211,17 +211,20 @@ structs! {
         leader_epoch: Option<LeaderEpoch>,
         appended_bytes: u64,
     }
+    /// Without a topic, covers all of the group's topics. Without an index, covers all partitions of the topic.
     struct ResetGroup {
         group: String,
         topic: Option<String>,
         index: Option<u32>,
         target: ResetTarget,
+        /// Whether the group may have members. If not, the reset of a group with members is refused.
         is_running: bool,
     }
     struct ResetTarget { kind: i8, value: i64 }
     struct DeleteGroup { group: String }
 }
 
+// The types below are defined elsewhere. `layout!` lists their fields in the order in which they are encoded.
 layout!(TopicInfo: name, id, partitions, is_internal, imported, owns_remote_records, config);
 layout!(PartitionInfo:
     log_start_offset, last_stable_offset, high_watermark, log_end_offset, segments, size_bytes, leader_epoch,

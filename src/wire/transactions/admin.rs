@@ -151,10 +151,11 @@ async fn list_matching(context: &RequestContext, request: &ListTransactionsReque
         let producers: SortedSet<_> = request.producer_id_filters.iter().copied().collect();
         listed.retain(|(_, metadata)| producers.contains(&metadata.producer_id.0));
     }
+    // The filter selects the transactions that started more than this many milliseconds ago. It is off if negative.
     if request.duration_filter >= 0 {
-        let limit = context.node().clock().wall().0.saturating_sub(request.duration_filter);
+        let started_before = context.node().clock().wall().0.saturating_sub(request.duration_filter);
         // As in Kafka, an id that has never had a transaction has the start time −1.
-        listed.retain(|(_, metadata)| metadata.started_at.map_or(-1, |time| time.0) < limit);
+        listed.retain(|(_, metadata)| metadata.started_at.map_or(-1, |time| time.0) < started_before);
     }
     if let Some(pattern) = &request.transactional_id_pattern
         && !pattern.is_empty()
@@ -171,6 +172,7 @@ async fn list_matching(context: &RequestContext, request: &ListTransactionsReque
     Ok(entries.collect())
 }
 
+/// Lets an operator abort a transaction in single partitions. It writes no commit markers.
 pub(in crate::wire) async fn write_txn_markers(
     context: RequestContext,
     request: WriteTxnMarkersRequest,
@@ -180,11 +182,12 @@ pub(in crate::wire) async fn write_txn_markers(
     let mut markers = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
         let producer = ProducerIdentity { id: marker.producer_id, epoch: marker.producer_epoch };
+        let is_commit = marker.transaction_result;
         let mut topics = Vec::with_capacity(marker.topics.len());
         for wanted in marker.topics {
             let topic = if !is_allowed {
                 Err(codes::CLUSTER_AUTHORIZATION_FAILED)
-            } else if marker.transaction_result {
+            } else if is_commit {
                 // Only a coordinator can commit.
                 Err(codes::INVALID_REQUEST)
             } else {

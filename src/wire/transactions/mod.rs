@@ -2,9 +2,11 @@
 //!
 //! With KIP-890, a client sends only `InitProducerId` and `EndTxn`, and gets a new epoch after each transaction.
 //!
-//! Older clients add their partitions explicitly, and keep their epoch. A delayed `EndTxn` of one transaction could
-//! therefore end the next one. A client repeats a request on a new connection, so the coordinator is told each
-//! request's connection, and refuses the requests from a connection that the producer has replaced.
+//! Older clients add their partitions explicitly, and keep their epoch, so a delayed `EndTxn` could end the wrong
+//! transaction. Suppose that a producer's `EndTxn` is delayed on connection 1. The producer times out, repeats it on
+//! connection 2, and begins its next transaction. Then the first `EndTxn` arrives, with an epoch that is still valid.
+//! To reject it, the coordinator is told each request's connection, and refuses the requests from a connection that the
+//! producer has *replaced* with a newer one.
 
 pub(super) mod admin;
 
@@ -149,7 +151,8 @@ async fn add_to_transaction(
         } else {
             TxnRequest::AddPartitions { producer, partitions: &partitions }
         };
-        let connection = (context.version < FIRST_VERSION_FOR_BROKERS).then_some(context.session.connection);
+        let is_from_producer = context.version < FIRST_VERSION_FOR_BROKERS;
+        let connection = is_from_producer.then_some(context.session.connection);
         call_from(context, connection, id, request).await.err()
     };
     for result in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {

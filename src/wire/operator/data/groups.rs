@@ -51,6 +51,7 @@ impl Handle for GetGroup {
             }
         }
         let topics = context.node().local_topics();
+        // The coordinator can be another node, which may know a topic that this node has yet to learn of.
         if topic_ids.iter().any(|id| topics.get_by_id(*id).is_err()) {
             admin::sync_metadata(context).await;
         }
@@ -85,9 +86,9 @@ impl Handle for GetLag {
                 visible.push(inputs);
             }
         }
-        let totals = leader_stats(context, queries, RetryPolicy::Until(context.deadline())).await?;
+        let leaders = leader_stats(context, queries, RetryPolicy::Until(context.deadline())).await?;
         let mut partitions = Vec::new();
-        for (LagInputs { partition, committed, location, limits }, leader) in visible.into_iter().zip(totals) {
+        for (LagInputs { partition, committed, location, limits }, leader) in visible.into_iter().zip(leaders) {
             let leader = leader?;
             partitions.push(LagEntry {
                 partition,
@@ -155,6 +156,7 @@ async fn committed_topics(context: &RequestContext, group: &str) -> Result<Sorte
 /// coordinator may be another node, so the offsets count with a fixed estimate instead of being measured later.
 fn reserve_offsets(context: &RequestContext, group: &str, topics: &SortedSet<String>) -> Result<()> {
     let node = context.node();
+    // Only the sizes matter, so every partition gets the offset zero.
     let mut offsets: Vec<(TopicPartition, OffsetAndMetadata)> = Vec::new();
     for name in topics {
         for index in 0..node.find_known_topic(name, None)?.partition_count() {
