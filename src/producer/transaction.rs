@@ -228,10 +228,15 @@ pub struct TransactionalProducer {
     pub(super) txn_manager: Arc<TransactionManager>,
     timeout: Timeout,
     state: SessionState,
-    /// The only batch of the transaction that is being committed, if its sync was left until after the coordinator's
-    /// decision to commit.
-    sole_batch: Option<(Arc<PartitionQueue>, AppendTicket)>,
+    sole_batch: Option<SoleBatch>,
     _keep_alive: KeepAlive,
+}
+
+/// The only batch of the transaction that is being committed. It has been appended, and is synced after the
+/// coordinator's decision to commit.
+struct SoleBatch {
+    queue: Arc<PartitionQueue>,
+    ticket: AppendTicket,
 }
 
 /// The transaction timeout that the coordinator has for a producer.
@@ -326,7 +331,8 @@ impl TransactionalProducer {
         self.txn_manager.set_producer(identity);
         self.raise_timeout(interval)?;
         self.txn_manager.begin();
-        // Check only now, so that a close either finds the transaction open, or prevents it.
+        // Check after opening the transaction. If the log starts to close later, the close finds the transaction and
+        // ends it. If the close has started earlier, this check fails.
         self.node().check_not_closing()?;
         Ok(self.open_transaction())
     }
@@ -425,22 +431,25 @@ impl TransactionalProducer {
         }
     }
 
-    /// Returns the error to report for a failed commit, and updates `self.state`.
+    /// Returns the reason why the transaction cannot commit after one of its writes has failed with `write_error`.
     ///
     /// A partition cannot distinguish fencing from a timeout, so the coordinator is asked for the actual reason.
-    fn handle_commit_failure(&mut self, cause: Error) -> Error {
-        if !is_fenced_or_aborted(&cause) {
-            return self.on_commit_rejected(cause);
+    fn explain_failed_write(&self, write_error: Error) -> Error {
+        if !is_fenced_or_aborted(&write_error) {
+            return write_error;
         }
-        let coordinator_error = self.verify_identity().err();
-        self.on_commit_rejected(coordinator_error.unwrap_or(cause))
+        match self.verify_identity() {
+            Ok(()) => write_error,
+            Err(coordinator_error) => coordinator_error,
+        }
     }
 
     /// Updates `self.state` for a commit that failed before the coordinator was asked to commit, and returns the error
     /// to report. If the transaction may still be open, the result is [`Error::TransactionAbortable`].
     fn on_commit_rejected(&mut self, error: Error) -> Error {
-        // As the reply to a commit or abort, this error means that the transaction has ended. Neither was requested
-        // here. A partition returns the same error when it rejects a batch, which does not end the transaction.
+        // `implied_by` takes `InvalidTransactionState` to mean that the transaction has ended. That holds only for the
+        // reply to a commit or abort, and neither was requested here. A partition returns the same error when it
+        // rejects a batch, which does not end the transaction.
         if let Error::InvalidTransactionState { .. } = error {
             return abortable_error(&error);
         }
@@ -501,8 +510,9 @@ impl TransactionalProducer {
     /// If the whole transaction is one unsent batch for a standalone log, appends it and leaves its sync to
     /// [`Self::sync_sole_batch`].
     fn append_sole_batch(&mut self) {
-        // List the queues before checking `may_be_registered`. If another thread completes a batch, that batch is then
-        // either in the list or has already registered the transaction with the coordinator.
+        // The list has one entry for each batch that is open or in flight. Take it before checking `may_be_registered`.
+        // If another thread completes a batch, that batch is then either in the list or has already registered the
+        // transaction with the coordinator.
         let queues = self.producer.accumulator.linger_queue.incomplete_queues();
         let [queue] = queues.as_slice() else { return };
         let Some(sender) = queue.sender.as_standalone() else { return };
@@ -513,14 +523,14 @@ impl TransactionalProducer {
         // The flush that follows reports a failure.
         let _ = queue.flush(FlushScope::All);
         if let Some(ticket) = sender.take_unsynced_ticket() {
-            self.sole_batch = Some((Arc::clone(queue), ticket));
+            self.sole_batch = Some(SoleBatch { queue: Arc::clone(queue), ticket });
         }
     }
 
     /// Syncs the sole batch, if there is one, after the coordinator has accepted the commit. If the batch was lost
     /// before it could be synced, the transaction counts as aborted.
     fn sync_sole_batch(&self) -> Result<()> {
-        let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
+        let Some(SoleBatch { queue, ticket }) = &self.sole_batch else { return Ok(()) };
         let Some(sender) = queue.sender.as_standalone() else { return Ok(()) };
         match sender.sync_unless_lost(*ticket) {
             Ok(SyncOutcome::Durable) => Ok(()),
@@ -546,11 +556,13 @@ impl TransactionalProducer {
 
     fn flush_and_commit(&mut self) -> std::result::Result<(), CommitFailure> {
         if let Some(cause) = self.txn_manager.failure() {
-            return Err(CommitFailure::Aborted(self.handle_commit_failure(cause)));
+            let reason = self.explain_failed_write(cause);
+            return Err(CommitFailure::Aborted(self.on_commit_rejected(reason)));
         }
         if let Err(error) = self.flush() {
             self.txn_manager.record_failure(&error);
-            return Err(CommitFailure::Aborted(self.handle_commit_failure(error)));
+            let reason = self.explain_failed_write(error);
+            return Err(CommitFailure::Aborted(self.on_commit_rejected(reason)));
         }
         if !self.txn_manager.is_registered() {
             // There is nothing to write, but success tells the application that it still owns the transactional id.
@@ -585,7 +597,8 @@ impl TransactionalProducer {
                 (offsets.clone(), &topic_ids),
                 deadline,
             );
-            // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
+            // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch,
+            // which `next_identity` waits for. `owner` is the consumer's membership, if it has joined the group.
             if !matches!(result, Err(Error::StaleMemberEpoch { .. })) {
                 break result;
             }
@@ -594,14 +607,7 @@ impl TransactionalProducer {
             let Some(current) = owner.next_identity(stale, deadline) else { break result };
             member = Some(current);
         };
-        // The coordinator does not say why it removed the member, so prefer the consumer's own error. A removed static
-        // member even looks fenced to the coordinator, because its instance id stays reserved.
-        if matches!(result, Err(Error::UnknownMemberId { .. } | Error::FencedInstanceId { .. }))
-            && let Some(error @ Error::UnknownMemberId { .. }) = txn_offsets.membership_error
-        {
-            return Err(error);
-        }
-        result
+        result.map_err(|error| explain_removed_member(error, txn_offsets.membership_error))
     }
 
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
@@ -627,7 +633,8 @@ impl TransactionalProducer {
     /// Aborts without waiting for another node. In a cluster, the abort runs in the background, and the next `begin`
     /// reinitializes the producer to get a new epoch.
     fn abort_dropped(&mut self) -> Result<()> {
-        if !self.node().txn_client().waits_for_peers() {
+        let is_in_cluster = self.node().txn_client().waits_for_peers();
+        if !is_in_cluster {
             return self.abort();
         }
         let needs_abort = self.prepare_abort()?;
@@ -856,6 +863,19 @@ pub(super) fn is_fenced_or_aborted(error: &Error) -> bool {
         other => other,
     };
     matches!(cause, Error::ProducerFenced { .. } | Error::TransactionAborted)
+}
+
+/// Returns the error to report for rejected offsets. `membership_error` is set if the consumer already knew that it was
+/// not a member of its group.
+///
+/// The group coordinator does not say why it removed a member, so the consumer's own error is more useful. A removed
+/// static member even looks fenced to the coordinator, because its instance id stays reserved.
+fn explain_removed_member(coordinator_error: Error, membership_error: Option<Error>) -> Error {
+    let may_be_removed = matches!(coordinator_error, Error::UnknownMemberId { .. } | Error::FencedInstanceId { .. });
+    match membership_error {
+        Some(error @ Error::UnknownMemberId { .. }) if may_be_removed => error,
+        _ => coordinator_error,
+    }
 }
 
 /// Returns `true` if `error` means that the consumer may not commit these offsets.

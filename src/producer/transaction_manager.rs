@@ -79,9 +79,9 @@ enum Phase {
 
 /// Whether the coordinator knows the transaction. This only advances, in the order of the variants, until the
 /// coordinator has ended the transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Registration {
-    None,
+    Unregistered,
     /// A request to add partitions failed, but may still have taken effect.
     InDoubt,
     /// A partition was added, or a produce or offset commit request was sent whose receiver adds one.
@@ -154,11 +154,12 @@ impl TransactionManager {
         }
     }
 
-    /// Records that the coordinator has ended the transaction of `producer`.
+    /// Records that the coordinator has ended the transaction of `producer`. If the manager has moved on to another
+    /// epoch, for example while an abort ran in the background, the newer transaction's registration is kept.
     pub(super) fn unregister(&self, producer: ProducerIdentity) {
         let mut state = self.state.lock();
         if state.producer == producer {
-            state.registration = Registration::None;
+            state.registration = Registration::Unregistered;
         }
         drop(state);
         self.ended.notify();
@@ -171,7 +172,7 @@ impl TransactionManager {
 
     /// Returns `true` if the coordinator may have registered the transaction, and is not known to have ended it.
     pub(super) fn may_be_registered(&self) -> bool {
-        self.state.lock().registration != Registration::None
+        self.state.lock().registration != Registration::Unregistered
     }
 
     /// Returns `true` if the coordinator has registered the transaction. The result is reliable only if all of the
@@ -258,6 +259,7 @@ impl TransactionManager {
         for entry in entries {
             leaders.push((entry.topic_id, &entry.leader));
         }
+        // `verify` sends the request to the coordinator, and lets each partition accept the producer's batches.
         let verify =
             StandaloneLeader::verify(&leaders, node.txn_client(), &self.id, producer, node.env().api_deadline());
         let result = node.scheduler().block_on(verify).flatten();
@@ -270,7 +272,11 @@ impl TransactionManager {
             // The coordinator is still completing the previous transaction, and has added nothing.
             Err(Error::ConcurrentTransactions) => {}
             // After any other error, the request may still have added the partitions.
-            Err(_) => state.registration = state.registration.max(Registration::InDoubt),
+            Err(_) => {
+                if state.registration == Registration::Unregistered {
+                    state.registration = Registration::InDoubt;
+                }
+            }
         }
         result
     }
@@ -282,7 +288,7 @@ impl State {
             producer,
             phase,
             partitions: SortedSet::new(),
-            registration: Registration::None,
+            registration: Registration::Unregistered,
             lease: None,
             failure: None,
         }
