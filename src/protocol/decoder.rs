@@ -1,4 +1,5 @@
-//! Reads Kafka's primitive types from untrusted input.
+//! Reads Kafka's primitive types from untrusted input. The input is a list of buffers, called *chunks*, and any value
+//! can span several of them.
 //!
 //! Every length is checked against the remaining input before anything is allocated. An array element can be far larger
 //! in memory than on the wire, so allocations are also charged to a budget that is proportional to the input.
@@ -211,7 +212,7 @@ impl<'a> Decoder<'a> {
         String::from_utf8(bytes).map_err(|_| DecodeError::new("invalid UTF-8"))
     }
 
-    /// Reads a byte string. The input is a list of buffers, and the string is copied only if it spans several of them.
+    /// Reads a byte string. It is copied only if it spans several chunks.
     pub(super) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.length(LengthType::Int32)?;
         if length == 0 {
@@ -230,11 +231,11 @@ impl<'a> Decoder<'a> {
     /// it.
     pub(super) fn sized(&mut self, read: impl FnOnce(&mut Self) -> Result<(), DecodeError>) -> Result<(), DecodeError> {
         let size = self.unsigned_varint()?;
-        let after = self.input.remaining.checked_sub(size).ok_or(TRUNCATED)?;
+        let remaining_after = self.input.remaining.checked_sub(size).ok_or(TRUNCATED)?;
         self.input.remaining = size;
         read(self)?;
         self.expect_end()?;
-        self.input.remaining = after;
+        self.input.remaining = remaining_after;
         Ok(())
     }
 
@@ -269,7 +270,8 @@ struct Cursor<'a> {
     chunks: &'a [Bytes],
     /// The rest of the first chunk.
     unread: &'a [u8],
-    /// The number of bytes left in the message, or in the current tagged field.
+    /// The number of bytes left in the message, or in the current tagged field. In a tagged field, this can be less
+    /// than the length of `unread`.
     remaining: usize,
 }
 

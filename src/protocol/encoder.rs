@@ -170,7 +170,8 @@ impl Encoder {
             self.buffer[prefix.end - 1] = low_bits;
             return;
         }
-        // The varint needs more bytes, so append them and then rotate them into place.
+        // The varint needs more bytes, so append them and then rotate them into place. For example, 300 is `ac 02`. The
+        // buffer changes from `00 <output>` to `ac <output> 02`, and then to `ac 02 <output>`.
         self.buffer[prefix.end - 1] = low_bits | 0x80;
         let previous_len = self.buffer.len();
         self.put_unsigned_varint(value >> 7);
@@ -183,7 +184,8 @@ impl Encoder {
 
     pub(super) fn finish(self) -> Encoded {
         let mut rest = Bytes::from(self.buffer);
-        // Leave room for one more chunk, which is the header of the frame.
+        // Each shared string makes two chunks: the part of the buffer before it, and the string. Two more chunks are
+        // the rest of the buffer, and the header of the frame, which is added later.
         let mut body = Vec::with_capacity(2 * self.shared.len() + 2);
         let mut start = 0;
         for SharedBytes { position, bytes } in self.shared {

@@ -43,6 +43,12 @@ pub(super) struct DetailReader<'a> {
 }
 
 impl<'a> DetailReader<'a> {
+    /// Creates a reader for input that comes without details, such as stored data or a Kafka client's request. No node
+    /// has sent that input, so `from` is a placeholder.
+    pub(super) const fn empty() -> Self {
+        Self { rest: &[], from: NodeId(0), depth: 0 }
+    }
+
     pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = usize::take(self)?;
         self.rest.split_off(..length)

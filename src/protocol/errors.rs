@@ -6,7 +6,8 @@
 //!
 //! Entries are matched to codes by their order. Adding an error field to a released message therefore needs a new
 //! message version. This applies even to a tagged field, because an older node would skip the unknown field, and then
-//! match that field's entry to the next code.
+//! match that field's entry to the next code. For example, a message has code 3 in the new field, and code 6 in a later
+//! one. The older node sees only code 6, takes the entry of code 3 for it, and so loses the details of that error.
 
 use std::sync::Arc;
 
@@ -111,6 +112,7 @@ impl Detail for Arc<Error> {
 /// Appends an entry of the side table: the error's code and its details.
 fn put_entry(error: &Error, out: &mut Vec<u8>) {
     let mut details = Vec::new();
+    // `last_attempt` replaces a timeout after retries with the error of the last attempt, as `error_code` does.
     error.last_attempt().put(&mut details);
     error_code(error).put(out);
     put_bytes(&details, out);

@@ -70,8 +70,8 @@ pub(crate) enum Null {
 }
 
 impl Null {
-    /// Returns whether a value follows. Consumes the encoding of `None` if none does, and otherwise the value's prefix
-    /// byte, if the type has one.
+    /// If the input starts with the encoding of `None`, consumes that encoding and returns `false`. Otherwise, consumes
+    /// the value's prefix byte if the type has one, and returns `true`.
     pub(super) fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
         let is_null = decoder.skip_prefix(self.bytes(decoder.is_flexible()));
         if is_null {
@@ -255,7 +255,8 @@ impl Initial for u32 {
 /// An `int32` that is never negative in records and between nodes.
 ///
 /// A negative number from a Kafka client wraps to one above `i32::MAX`, and wraps back in the response. A negative
-/// partition index is therefore an unknown partition, as in Kafka.
+/// partition index is therefore an unknown partition, as in Kafka. For example, partition −1 is looked up as
+/// 4,294,967,295, and the response reports the error for −1.
 impl Field for u32 {
     fn is_initial(&self) -> bool {
         *self == Self::INITIAL

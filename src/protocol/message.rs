@@ -86,9 +86,10 @@ impl Format {
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
         let chunks = [body];
         let mut decoder = self.client_decoder(version, &chunks, MAX_ALLOCATED_BYTES);
-        let budget = decoder.budget;
+        // The decoder deducts each allocation from its budget.
+        let initial_budget = decoder.budget;
         message.read(&mut decoder)?;
-        Ok(budget - decoder.budget)
+        Ok(initial_budget - decoder.budget)
     }
 
     /// Decodes a response as a Kafka client would. Unlike [`Self::decode`], this accepts a negative partition index,
@@ -107,8 +108,7 @@ impl Format {
 
     /// Returns a decoder for a message from or to a Kafka client. It allocates at most `max_bytes`.
     fn client_decoder<'a>(&self, version: i16, body: &'a [Bytes], max_bytes: usize) -> Decoder<'a> {
-        let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-        Decoder::new(version, self.is_flexible(version), body, error_details).for_client(max_bytes)
+        Decoder::new(version, self.is_flexible(version), body, DetailReader::empty()).for_client(max_bytes)
     }
 
     /// Encodes the body of a response to a Kafka client.
@@ -165,8 +165,7 @@ pub(crate) fn decode_prefix(
     is_flexible: bool,
     input: &mut Bytes,
 ) -> Result<(), String> {
-    let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-    let mut decoder = Decoder::new(version, is_flexible, std::slice::from_ref(input), error_details);
+    let mut decoder = Decoder::new(version, is_flexible, std::slice::from_ref(input), DetailReader::empty());
     message.read(&mut decoder).map_err(|error| error.to_string())?;
     let consumed = input.len() - decoder.remaining();
     input.advance(consumed);

@@ -8,7 +8,8 @@
 //! still read the data. A tagged struct is omitted only if it is an `Option`. Unlike in a request, an unknown tag is an
 //! error, because skipping it would silently drop state.
 //!
-//! `pins.txt` spells out the bytes of every such type. A test fails if a type differs from its pins, or has none.
+//! `pins.txt` spells out the expected bytes of every such type, which are called its *pins*. To *pin* a type is to
+//! declare the test that fails if the type differs from its pins, or has none.
 //!
 //! | Value | Encoding |
 //! |---|---|
@@ -26,7 +27,6 @@ use super::error_details::DetailReader;
 use super::{DecodeError, Decoder, Encoder, Field, Initial};
 use crate::config::{StoredTopicConfig, TopicConfig};
 use crate::error::Unreadable;
-use crate::types::NodeId;
 
 pub(crate) fn encode(value: &dyn Field) -> Vec<u8> {
     write(value).finish_record()
@@ -58,8 +58,7 @@ pub(crate) fn decode<T: Field + Initial>(bytes: &[u8]) -> Result<T, Unreadable> 
 /// Like [`decode`], into a `value` that has its default.
 pub(crate) fn decode_into(value: &mut dyn Field, bytes: Bytes) -> Result<(), Unreadable> {
     let chunks = [bytes];
-    let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-    let mut decoder = Decoder::new(0, /* is_flexible */ true, &chunks, error_details);
+    let mut decoder = Decoder::new(0, /* is_flexible */ true, &chunks, DetailReader::empty());
     decoder.rejects_unknown_tags = true;
     if let Err(error) = value.read(&mut decoder) {
         return Err(decoder.rejection.unwrap_or_else(|| Unreadable::Invalid(error.to_string())));
@@ -200,6 +199,8 @@ macro_rules! enum_layout {
             use $crate::protocol::stored::schema;
             use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, structs};
 
+            // The initial value is the first variant, with initial values in its fields. `@first` expands to its first
+            // argument. The inner one mentions `$item` only in order to be repeated for each field of a tuple variant.
             impl Initial for $name {
                 const INITIAL: Self = structs!(@first $(
                     Self::$variant $(($(structs!(@first Initial::INITIAL, $item)),*))?
@@ -279,7 +280,8 @@ macro_rules! record_structs {
 }
 pub(crate) use record_structs;
 
-/// Declares the test that checks a type against `pins.txt`. A function can have the same name as a type.
+/// Declares the test that checks a type against `pins.txt`. The test function is named after the type, which is allowed
+/// because functions and types have separate namespaces.
 macro_rules! pin {
     ($name:ident = $initial:expr; $($label:expr => [$($field:ident $($tag:literal)?),*]),*) => {
         #[cfg(test)]
