@@ -184,6 +184,9 @@ impl Batches {
     /// share this buffer. Records below offset `from` move too, but are not counted. Returns the number of counted
     /// records and the offset of the last one, or `None` if no record was counted.
     ///
+    /// For example, a batch has offsets 10 to 19, `from` is 13 and `max_records` is 4. Offsets 10 to 16 move, 17 to 19
+    /// stay, and the result is `(4, 16)`.
+    ///
     /// Nothing is copied or decompressed. Afterwards, only the records of the two batches are meaningful, because their
     /// headers no longer match their bytes.
     pub(crate) fn move_records(
@@ -203,13 +206,13 @@ impl Batches {
         };
 
         let mut records = Records::new(&entry.header, &encoded);
-        let mut moved_count = 0;
-        let mut last_moved_offset = None;
-        while moved_count < max_records {
+        let mut counted = 0;
+        let mut last_counted_offset = None;
+        while counted < max_records {
             let Some(record) = records.next() else { break };
             if record.offset() >= from {
-                moved_count += 1;
-                last_moved_offset = Some(record.offset());
+                counted += 1;
+                last_counted_offset = Some(record.offset());
             }
         }
         let split = encoded.len() - records.remaining_bytes();
@@ -221,7 +224,7 @@ impl Batches {
         target.size_bytes += batch_slice(&self.bytes, entry.start, &entry.header).map_or(0, <[u8]>::len);
         entry.header.record_count = remaining;
         entry.detached_records = Some(encoded.slice(split..));
-        last_moved_offset.map(|offset| (moved_count, offset))
+        last_counted_offset.map(|offset| (counted, offset))
     }
 
     /// Returns an empty sequence over the same buffer.
@@ -395,21 +398,22 @@ impl<'a> Batch<'a> {
     /// because no state is kept between records.
     #[inline]
     pub(crate) fn for_each_owned_record(&self, offsets: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
-        let (buffer, end) = match &self.entry.detached_records {
+        let (buffer, batch_end) = match &self.entry.detached_records {
             Some(records) => (records, records.len()),
             None => (self.bytes, self.entry.start + self.bytes().len()),
         };
+        // The iterator knows only how many bytes it has left, so positions in `buffer` are counted back from the end.
         let mut records = self.records();
-        let mut start = end - records.remaining_bytes();
+        let mut record_start = batch_end - records.remaining_bytes();
         while let Some(record) = records.next() {
             if record.offset() >= offsets.end {
                 break;
             }
-            let next = end - records.remaining_bytes();
+            let record_end = batch_end - records.remaining_bytes();
             if record.offset() >= offsets.start {
-                visit(OwnedRecord::new(buffer.slice(start..next), &record));
+                visit(OwnedRecord::new(buffer.slice(record_start..record_end), &record));
             }
-            start = next;
+            record_start = record_end;
         }
     }
 

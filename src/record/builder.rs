@@ -217,6 +217,7 @@ struct BatchState {
     max_timestamp: Timestamp,
     /// The index of the first record with a null key.
     first_null_key: Option<u32>,
+    /// The timestamp for records that have none. Unless a caller has set it, the first such record reads the clock.
     default_timestamp: Option<Timestamp>,
     /// The time read from the system clock, if a record had no timestamp and no default was set.
     system_timestamp: Option<Timestamp>,
@@ -419,6 +420,7 @@ impl BatchBuilder {
             self.append_time = append_time;
             return self.encoder.seal(header);
         }
+        // The batch is still sealed from an earlier call, so this cannot fail.
         self.encoder.sealed_header().ok_or(Error::invalid_record("the batch is empty"))
     }
 

@@ -345,6 +345,8 @@ impl<'a> RawRecord<'a> {
     #[expect(clippy::inline_always, reason = "part of the per-record hot path")]
     #[inline(always)]
     fn parse_fast(mut bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        // `read_short` leaves its result zigzag-encoded: bit 0 is the sign, and `>> 1` decodes a non-negative value.
+        // For example, 6 stands for 3, and 1 for −1.
         let length = read_short(&mut bytes)?;
         let (Some(body), tail) = split_nullable(bytes, length)? else { return None };
         // One bounds check covers the attributes byte and the first three varints.
@@ -353,7 +355,8 @@ impl<'a> RawRecord<'a> {
         let timestamp = read_short(&mut unread)?;
         let offset = read_short(&mut unread)?;
         let key_length = read_short(&mut unread)?;
-        let (key, mut rest) = split_nullable(body.get(prefix.len() - unread.len()..)?, key_length)?;
+        let key_start = prefix.len() - unread.len();
+        let (key, mut rest) = split_nullable(body.get(key_start..)?, key_length)?;
         let value_length = read_short(&mut rest)?;
         let (value, rest) = split_nullable(rest, value_length)?;
         let (&header_count, headers) = rest.split_first()?;

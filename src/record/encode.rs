@@ -106,7 +106,8 @@ impl BatchEncoder {
         Self { uncompressed: vec![0; len], ..Self::default() }
     }
 
-    /// Implements `BatchBuilder::swap_memory`. This encoder must hold a record.
+    /// Copies the records to the buffer of `empty`, and then exchanges the two buffers. This encoder thus keeps its
+    /// records, but in other memory. It must hold a record.
     pub(super) fn swap_memory(&mut self, empty: &mut Self) {
         grow(&mut empty.uncompressed, self.used);
         empty.uncompressed[..self.used].copy_from_slice(&self.uncompressed[..self.used]);
@@ -306,14 +307,19 @@ fn grow(buffer: &mut Vec<u8>, size: usize) {
 
 /// Pre-encoded varints for the common case: a record without headers whose varints are at most two bytes each. They are
 /// assembled in registers and written with three stores.
+///
+/// A record is written as `body_length | prefix | key | value_length | value | header count`. Each `u64` here holds
+/// encoded bytes in little-endian order, and the `_size` field after it says how many. For example, a timestamp delta
+/// of 3, an offset delta of 1 and a key of 10 bytes give the prefix `00 06 02 14`, whose size is 4.
 struct SmallRecordLayout {
-    /// Attributes, timestamp delta, offset delta and key length, in little-endian order.
+    /// Attributes, timestamp delta, offset delta and key length.
     prefix: u64,
     prefix_size: usize,
     value_length: u64,
     value_length_size: usize,
     body_length: u64,
     body_length_size: usize,
+    /// The size of the whole record.
     size: usize,
 }
 

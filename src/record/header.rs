@@ -351,6 +351,7 @@ impl BatchHeader {
 
     #[inline]
     const fn is_valid(&self) -> bool {
+        // These fields are signed on disk. A negative one was cast to a huge number, which fails its upper bound here.
         let Some(last_offset) = self.base_offset.checked_add(self.last_offset_delta as u64) else { return false };
         let offsets_valid = self.last_offset_delta <= i32::MAX.cast_unsigned() && last_offset <= Offset::MAX.0;
         let count_valid = self.record_count as u64 <= self.last_offset_delta as u64 + 1;
@@ -462,6 +463,8 @@ fn check_framing(bytes: &[u8]) -> Result<(), Corruption> {
     };
     let length = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
     let magic = prefix[MAGIC_POSITION].cast_signed();
+    // A message in a legacy format can be shorter than `MIN_LENGTH`. Check that limit last, so that such a message is
+    // reported by its magic byte.
     if length < MIN_LEGACY_LENGTH {
         return Err(Corruption::Length { length });
     }
@@ -505,7 +508,9 @@ pub(crate) fn validate_absent_epoch(bytes: &[u8]) -> Result<(), Corruption> {
 /// Skips the batches at the start of `bytes` that end at or before `target`, reading only their offsets and lengths.
 /// The first batch must start at `offset`. Returns the number of bytes skipped and the base offset of the next batch.
 ///
-/// A batch is skipped only if the next one starts exactly where it ends, which confirms the fields that were read.
+/// No checksum is verified. Instead, a batch is skipped only if the next one starts exactly where it ends, which
+/// confirms the fields that were read. For example, a header gives offsets 10 to 14 and a size of 200 bytes. That batch
+/// is skipped if `target` is at least 15, and the base offset 200 bytes further on is 15.
 #[inline]
 pub(crate) fn skip_consecutive_batches(bytes: &[u8], mut offset: Offset, target: Offset) -> (usize, Offset) {
     let mut rest = bytes;

@@ -34,7 +34,8 @@ pub struct OwnedRecord {
     /// Starts with the encoded record, which has been validated. Its key and headers are parsed on access.
     encoded: Bytes,
     resolved: ResolvedFields,
-    /// The position of the value in `encoded`, or `None` for a tombstone.
+    /// The position of the value in `encoded`, or `None` for a tombstone. Other fields precede the value, so its
+    /// position is never 0.
     value_start: Option<NonZeroU32>,
     value_len: u32,
 }

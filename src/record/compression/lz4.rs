@@ -163,10 +163,13 @@ impl FrameHeader {
             out.extend_from_slice(block.bytes);
             return Ok(());
         }
+        // A block does not state its decompressed size, so make room for the largest one that it can have.
         let max_size = self.max_block_bytes.min(block.bytes.len().saturating_mul(MAX_EXPANSION));
+        // If the output does not fit, the block is corrupt, unless `limit` has reduced the room.
+        let is_room_reduced = remaining < max_size;
         out.resize(start + max_size.min(remaining), 0);
         let written = decompress_into(block.bytes, &mut out[start..]).map_err(|error| match error {
-            DecompressError::OutputTooSmall { .. } if remaining < max_size => Compression::Lz4.limit_error(limit),
+            DecompressError::OutputTooSmall { .. } if is_room_reduced => Compression::Lz4.limit_error(limit),
             error => Compression::Lz4.corrupt_error(error),
         })?;
         out.truncate(start + written);
