@@ -46,6 +46,8 @@ impl Environment {
         clock: Arc<dyn Clock>,
         seed: u64,
     ) -> Self {
+        // The monitor detects jumps of the wall clock. In a cluster, it follows the controller's clock, and has no
+        // answer from the controller yet.
         let source = if cluster.is_some() { TimeSource::Cluster(None) } else { TimeSource::OwnClock };
         let clock_monitor = Arc::new(ClockMonitor::new(&directory, source, clock.now()));
         let background_errors = BackgroundErrors::new(Arc::clone(&clock));

@@ -144,7 +144,8 @@ impl Executor {
         now.since(MonotonicTime::default()).saturating_sub(clock.elapsed())
     }
 
-    /// Returns the time at which the running time reaches `deadline`, unless there is another pause.
+    /// Returns the time at which the running time reaches `deadline`, unless there is another pause. For example, the
+    /// clock shows 100 s and the running time is 40 s. A `deadline` of 45 s is then reached at 105 s.
     pub(crate) fn to_clock_time(&self, deadline: MonotonicTime) -> MonotonicTime {
         let remaining = deadline.since(self.running_time());
         self.now().after(remaining)
@@ -252,6 +253,7 @@ impl Executor {
             if self.blocking_pool.lock().is_none() {
                 return job();
             }
+            // The attempt that ends this wait has counted the scan in `running_scans`.
             self.scan_finished.until_true(|| self.try_start_scan()).await;
             let running = Arc::clone(&self.running_scans);
             let finished = self.scan_finished.clone();
@@ -305,6 +307,8 @@ impl Executor {
     /// leaves them all to the driver, which keeps their order.
     pub(crate) fn call_then_poll_own_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
         let Some(_runner) = self.queue.try_acquire_runner() else { return disk_waits::forbid(wake_tasks) };
+        // While `caller` is set, `RunQueue::push` collects the tasks that this thread wakes there, instead of in
+        // `ready`. Dropping the runner wakes the driver for any tasks in `ready`.
         let mut state = self.queue.state.lock();
         if state.ready.is_empty() {
             state.caller = Some(Caller { thread: thread::current().id(), woken: Vec::new() });
@@ -359,7 +363,7 @@ impl Executor {
         self.call_then_poll_tasks(|| self.fire_timers(now));
     }
 
-    /// Returns the time at which [`Self::run`] must next be called.
+    /// Returns the time at which [`Self::run`] must next be called. If tasks are ready, that is a time in the past.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
         let has_ready_control_tasks = self.control_queue.get().is_some_and(|queue| queue.needs_runner());
         let has_ready_tasks = has_ready_control_tasks || self.queue.needs_runner();
@@ -757,6 +761,7 @@ impl RunQueue {
         if state.has_runner {
             return;
         }
+        // A thread in `defer_polling` polls the task itself when its work is done.
         if POLLING.get() != Polling::ByDriver {
             POLLING.set(Polling::Deferred { needs_poll: true });
             return;

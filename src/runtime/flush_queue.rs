@@ -1,11 +1,16 @@
-//! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
-//! checkpoints of the journal. A checkpoint syncs the segments that have data in a full journal file, so that the file
-//! can be reused.
+//! Syncs the appends that no caller waits for. Each partition has a [`PartitionFlusher`], which asks the flush threads
+//! for a sync in one of three ways:
 //!
-//! A reader may be waiting for records that become visible only once they are synced. Such partitions are synced
-//! together in *rounds*, with a pause after each round. Without the pause, a reader that keeps up with even a slow
-//! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
-//! period, and stall every sync for the rest of the period once that limit is reached.
+//! - At the partition's *flush deadline*, the time by which its unsynced appends must be synced.
+//! - Immediately, by a *request*.
+//! - In the next *round*, if a reader is waiting for records that become visible only once they are synced.
+//!
+//! The threads also run the checkpoints of the journal. A checkpoint syncs the segments that have data in a full
+//! journal file, so that the file can be reused.
+//!
+//! A round syncs all partitions that readers wait for, and is followed by a pause. Without the pause, a reader that
+//! keeps up with even a slow producer would cause constant syncs. That is costly on virtual disks, which allow a
+//! limited number of operations per period, and stall every sync for the rest of the period once that limit is reached.
 //!
 //! A round can be a long series of syncs, and so can the flushes whose deadlines have passed. Before each sync of a
 //! series, the thread therefore serves one waiting request to sync a partition whose latest write was small
@@ -38,6 +43,8 @@ const COALESCE_DELAY: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
+    /// Tracks how long each sync has run, from `begin` until its guard is dropped. A spare thread replaces one that is
+    /// blocked. Once the blocked sync has ended, the group has a *surplus* thread, which exits.
     threads: ThreadGroup,
     /// The flushes that wait for their deadline.
     pending: Mutex<PendingFlushes>,
@@ -115,6 +122,7 @@ impl FlushQueue {
     /// Runs a series of syncs. `classes` has the size class of each partition to sync, and `sync_next` is called once
     /// for each. One waiting small request is served before each call.
     fn run_series(&self, parallelism: Parallelism, classes: &[SizeClass], sync_next: &(dyn Fn() + Sync)) {
+        // The series is bulk work if any of its syncs is. Fewer of its syncs may then overlap.
         let size_class = classes.iter().copied().max().unwrap_or_default();
         parallelism.sync_each_in(size_class, classes.len(), &|_| {
             self.run_small_request();
@@ -161,7 +169,7 @@ impl FlushQueue {
         loop {
             while let Some(message) = self.channel.try_receive() {
                 match message {
-                    FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
+                    FlushMessage::Deadline(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
                     FlushMessage::Round => {
                         let number = self.sync_round(Parallelism::Serial);
@@ -193,7 +201,7 @@ impl FlushQueue {
     fn hand_over_deadlines(&self) {
         let earliest = self.pending.lock().by_deadline.pop_first();
         if let Some((_, flusher)) = earliest {
-            self.channel.send(FlushMessage::Partition(flusher));
+            self.channel.send(FlushMessage::Deadline(flusher));
         }
     }
 
@@ -217,35 +225,25 @@ impl FlushQueue {
         if self.next_round.lock().is_requested {
             self.channel.send(FlushMessage::Round);
         }
-        // Whether this thread has scheduled or run flushes since its last wait. See `COALESCE_DELAY`.
-        let mut has_handled_deadlines = false;
+        let mut has_scheduled_flushes = false;
         loop {
-            let now = clock.monotonic();
-            let expired = self.pending.lock().expired_classes(now);
-            if !expired.is_empty() {
-                self.run_series(Parallelism::Threads, &expired, &|| {
-                    self.run_next_expired(now);
-                });
-                has_handled_deadlines = true;
-            }
+            let has_run_flushes = self.run_all_expired(clock.monotonic());
             let has_left = self.threads.leave_if_surplus();
             if has_left {
                 return self.hand_over_deadlines();
             }
-            if has_handled_deadlines {
+            if has_scheduled_flushes || has_run_flushes {
                 self.channel.wait_for_urgent(COALESCE_DELAY);
             } else {
-                let deadline = self.pending.lock().next_deadline();
-                let timeout = deadline.map(|deadline| deadline.since(clock.monotonic()));
-                self.channel.wait(timeout);
+                self.wait_for_message_or_deadline(clock);
             }
-            has_handled_deadlines = false;
 
+            has_scheduled_flushes = false;
             let mut message = self.channel.try_receive();
-            // Schedule all `Partition` messages before syncing anything. If the requests pile up, their partitions then
+            // Schedule all `Deadline` messages before syncing anything. If the requests pile up, their partitions then
             // reach their deadlines together, and those syncs overlap.
-            while let Some(FlushMessage::Partition(flusher)) = message {
-                has_handled_deadlines = true;
+            while let Some(FlushMessage::Deadline(flusher)) = message {
+                has_scheduled_flushes = true;
                 self.pending.lock().schedule(flusher, clock.monotonic());
                 message = self.channel.try_receive();
             }
@@ -267,16 +265,34 @@ impl FlushQueue {
                 }
                 // Pass the message on to the next thread.
                 Some(FlushMessage::Stop) => return self.stop_threads(),
-                Some(FlushMessage::Partition(_)) | None => {}
+                Some(FlushMessage::Deadline(_)) | None => {}
             }
         }
+    }
+
+    /// Runs the flushes whose deadline has passed, as one series. Returns `false` if there are none.
+    fn run_all_expired(&self, now: MonotonicTime) -> bool {
+        let expired = self.pending.lock().expired_classes(now);
+        if expired.is_empty() {
+            return false;
+        }
+        self.run_series(Parallelism::Threads, &expired, &|| {
+            self.run_next_expired(now);
+        });
+        true
+    }
+
+    fn wait_for_message_or_deadline(&self, clock: &dyn Clock) {
+        let deadline = self.pending.lock().next_deadline();
+        let timeout = deadline.map(|deadline| deadline.since(clock.monotonic()));
+        self.channel.wait(timeout);
     }
 }
 
 #[derive(Debug)]
 enum FlushMessage {
     /// The partition has unsynced data, and must be synced at its flush deadline.
-    Partition(Arc<PartitionFlusher>),
+    Deadline(Arc<PartitionFlusher>),
     /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
     /// A request to sync the partitions that readers wait for.
@@ -288,7 +304,7 @@ enum FlushMessage {
 
 impl FlushMessage {
     const fn is_urgent(&self) -> bool {
-        !matches!(self, Self::Partition(_))
+        !matches!(self, Self::Deadline(_))
     }
 }
 
@@ -319,7 +335,7 @@ impl FlushChannel {
         let mut state = self.state.lock();
         let must_wake = message.is_urgent() || state.coalescing_threads == 0;
         let queue = match &message {
-            FlushMessage::Partition(_) => &mut state.deadlines,
+            FlushMessage::Deadline(_) => &mut state.deadlines,
             FlushMessage::Request(flusher) => state.urgent.class_mut(flusher.size_class()),
             FlushMessage::Round | FlushMessage::Checkpoint(_) | FlushMessage::Stop => {
                 state.urgent.class_mut(SizeClass::Small)
@@ -382,7 +398,8 @@ impl FlushChannel {
     }
 }
 
-/// Queues a partition for the flush threads when it has unsynced data.
+/// Queues a partition for the flush threads when it has unsynced data. It is the listener of `partition.flusher()`,
+/// the partition's own component, which knows the flush deadline and does the sync.
 ///
 /// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
 /// appends themselves, the partition therefore wakes a flush thread only once per flush interval.
@@ -452,7 +469,7 @@ impl PartitionFlusher {
     }
 
     /// Calls `sync`, unless another flush thread is syncing the partition. That thread then requests another sync
-    /// when it is done. Otherwise, one sync that hangs would block every thread.
+    /// when it is done. If this thread waited for it instead, one sync that hangs could block every flush thread.
     fn sync_or_defer(&self, sync: &dyn Fn() -> Result<()>) {
         let mut state = self.sync_state.lock();
         if *state != SyncState::Idle {
@@ -497,7 +514,7 @@ impl FlushListener for PartitionFlusher {
     fn on_flush_needed(&self) {
         let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
         if !was_queued && let Some(flusher) = self.weak_self.upgrade() {
-            self.send(FlushMessage::Partition(flusher));
+            self.send(FlushMessage::Deadline(flusher));
         }
     }
 
@@ -631,7 +648,7 @@ mod tests {
     fn only_urgent_messages_wake_a_coalescing_thread() {
         let queue = FlushQueue::new();
         let channel = &queue.channel;
-        let deadline_message = FlushMessage::Partition(PartitionFlusher::new(&queue));
+        let deadline_message = FlushMessage::Deadline(PartitionFlusher::new(&queue));
         for (message, should_wake) in [(deadline_message, false), (FlushMessage::Round, true)] {
             std::thread::scope(|scope| {
                 scope.spawn(|| channel.wait_for_urgent(Duration::from_secs(3600)));

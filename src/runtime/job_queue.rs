@@ -38,7 +38,7 @@ pub(crate) const SLOW_JOB: Duration = Duration::from_millis(3);
 /// Runs jobs one at a time, in the order of their submission. A job that blocks delays no other queue.
 pub(crate) struct JobQueue {
     workers: Arc<PartitionWorkers>,
-    /// The queue is scheduled at the speed of its latest job, but never as faster than this.
+    /// The fastest pool that the queue may use, however quickly its latest job has finished.
     max_speed: Speed,
     size_class: Arc<AtomicSizeClass>,
     state: Mutex<QueueState>,
@@ -57,7 +57,8 @@ impl JobQueue {
         Self::with_size_class(workers, max_speed, &Arc::default())
     }
 
-    /// Creates a queue whose jobs wait for a worker with the others of the current `size_class`.
+    /// Creates a queue that waits for a worker in the class that `size_class` has at the time. Small and bulk queues
+    /// take turns, so that small work does not wait behind all the bulk work.
     pub(crate) fn with_size_class(
         workers: &Arc<PartitionWorkers>,
         max_speed: Speed,
@@ -106,7 +107,8 @@ impl JobQueue {
     fn push(self: &Arc<Self>, job: Weak<dyn Run>) -> Speed {
         let mut state = self.state.lock();
         if state.jobs.len() == state.jobs.capacity() {
-            // Cancelled jobs must not pile up behind one that is blocked.
+            // Remove the jobs whose handles were dropped before the queue grows, so that they do not pile up behind a
+            // job that is blocked.
             state.jobs.retain(|job| job.strong_count() > 0);
         }
         state.jobs.push_back(job);
@@ -114,9 +116,14 @@ impl JobQueue {
         let speed = state.speed;
         drop(state);
         if !was_scheduled {
-            self.workers.schedule(Arc::clone(self) as _, speed.min(self.max_speed));
+            self.workers.schedule(Arc::clone(self) as _, self.pool_for(speed));
         }
         speed
+    }
+
+    /// Returns the pool for the next job, if the latest one had `speed`. Speeds are ordered from slowest to fastest.
+    fn pool_for(&self, speed: Speed) -> Speed {
+        speed.min(self.max_speed)
     }
 }
 
@@ -135,7 +142,7 @@ impl SerialJobs for JobQueue {
             state.is_scheduled = false;
             return None;
         }
-        Some(state.speed.min(self.max_speed))
+        Some(self.pool_for(state.speed))
     }
 
     fn size_class(&self) -> SizeClass {
@@ -216,6 +223,9 @@ impl<T: Send> Job<T> {
 
 /// Waits up to [`MAX_STRAGGLER_WAIT`] for the jobs that are expected to be fast. A job that misses its limit is no
 /// longer expected to be fast, so it cannot delay the next message too.
+///
+/// For example, a bulk job takes 4 ms and a small one 2 ms. The wait gives up on the bulk job after 1 ms, and ends when
+/// the small job finishes, after 2 ms in total.
 pub(crate) async fn wait_for_fast_jobs<T: Send>(executor: &Executor, mut jobs: Vec<&mut Job<T>>) {
     jobs.retain(|job| job.is_expected_soon);
     if jobs.is_empty() {

@@ -3,6 +3,9 @@
 //! A request can hang for a long time, so these threads are never joined: closing the log does not wait for them. They
 //! start on demand, and exit when they are idle. Without background threads, each tick runs the jobs that were queued
 //! before it.
+//!
+//! A pool's *regular* threads start as soon as a job needs them. Some pools can add *spare* threads beyond those. A
+//! spare thread starts only if jobs are queued, and no job or thread has started for [`SPARE_THREAD_DELAY`].
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -107,6 +110,7 @@ impl RequestPool {
             self.job_queued.notify_one();
             self.start_thread_if_needed();
         }
+        // The scheduler has work if a thread must start later, or if a tick must run the job.
         if self.deadline().is_some() {
             self.scheduler.wake();
         }
@@ -120,9 +124,11 @@ impl RequestPool {
         }
     }
 
-    /// Returns the time at which another thread should start, if the queued jobs need one.
+    /// Returns the time at which another thread should start, which is in the past for a regular thread. Returns `None`
+    /// if the pool needs no further thread, or may not have one.
     fn next_spawn(&self, state: &State) -> Option<MonotonicTime> {
-        if state.jobs.len() <= state.idle_threads || state.threads == self.max_threads {
+        let has_idle_thread_for_each_job = state.jobs.len() <= state.idle_threads;
+        if has_idle_thread_for_each_job || state.threads == self.max_threads {
             None
         } else if state.threads < self.regular_threads {
             Some(MonotonicTime::default())
@@ -136,7 +142,8 @@ impl RequestPool {
         let mut state = self.state.lock();
         state.retry_spawn_at = None;
         let now = self.scheduler.executor().now();
-        if self.next_spawn(&state).is_none_or(|due| now < due) {
+        let Some(spawn_at) = self.next_spawn(&state) else { return };
+        if now < spawn_at {
             return;
         }
         state.last_start = now;

@@ -15,7 +15,11 @@
 //! | block (in a cluster) | [`Executor::run_blocking`] | slow disk operations |
 //! | io, slow, cold (in a cluster) | a job | the appends and reads of the [`PartitionWorkers`], then the [`Executor`] |
 //!
-//! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
+//! There are three kinds of work. A [`ScheduledTask`], such as a coordinator or a client's timer, reports a deadline,
+//! at which the timer thread runs it. A [`Worker`] blocks on I/O, and has its own thread. The [`Executor`] runs
+//! futures. Its *control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk
+//! stalls.
+//!
 //! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node. The
 //! workers of the io pool take turns as the *network thread*, which receives the frames.
 //!
@@ -254,7 +258,7 @@ impl Scheduler {
         panics.on_panic(move |error| {
             let Some(scheduler) = weak.upgrade() else { return };
             scheduler.fail(&error);
-            // The thread that has panicked may hold any lock, so another one must release the waiters. Without
+            // The thread that has panicked may hold any lock, so another thread must release the waiters. Without
             // background threads, callers do the work that they wait for, and so find the failure themselves.
             if !scheduler.background_threads {
                 return;
@@ -367,7 +371,8 @@ impl Scheduler {
         self.wake();
     }
 
-    /// Reports the new deadline of a task that [activates itself](ScheduledTask::activates_itself).
+    /// Reports the new deadline of a task that [activates itself](ScheduledTask::activates_itself). The scheduler
+    /// checks the deadlines of active tasks only.
     pub(crate) fn activate(&self, task: &Weak<dyn ScheduledTask>) {
         self.client_tasks.activate(task);
         self.wake();
@@ -440,7 +445,8 @@ impl Scheduler {
         self.wait_with(signal, deadline, &mut ClockDriver::until(deadline))
     }
 
-    /// Like [`Self::wait`], for a call that waits many times.
+    /// Like [`Self::wait`], for a call that waits many times, and passes the same `driver` each time. If the clock is a
+    /// test's manual clock, the driver sleeps and then advances that clock by one step.
     pub(crate) fn wait_with(&self, signal: &Signal, deadline: MonotonicTime, driver: &mut ClockDriver) -> bool {
         if self.background_threads {
             return signal.wait(deadline.since(self.env.clock().monotonic()));
@@ -631,23 +637,28 @@ impl Scheduler {
             let any_ran = self.run_expired_timers(self.env.now());
             if any_ran {
                 self.timer_waker.signal.wait(COALESCE_DELAY);
-                continue;
+            } else {
+                self.sleep_until_next_timer();
             }
-            // Use a swap, not a store, so that this thread sees the deadlines that were set before any earlier `wake`
-            // call. A later `wake` call finds `awake` cleared and raises the signal.
-            self.timer_waker.awake.swap(false, Ordering::AcqRel);
-            let next_deadline = self.next_timer_deadline();
-            let now = self.env.clock().monotonic();
-            let is_due = next_deadline.is_some_and(|deadline| deadline <= now);
-            if !is_due && !self.stopping.load(Ordering::Acquire) {
-                let timeout = match next_deadline {
-                    Some(deadline) => deadline.since(now),
-                    None => Duration::MAX,
-                };
-                self.timer_waker.signal.wait(timeout);
-            }
-            self.timer_waker.awake.store(true, Ordering::Release);
         }
+    }
+
+    /// Blocks the timer thread until the next deadline, or until it is woken.
+    fn sleep_until_next_timer(&self) {
+        // Use a swap, not a store, so that this thread sees the deadlines that were set before any earlier `wake` call.
+        // A later `wake` call finds `awake` cleared and raises the signal.
+        self.timer_waker.awake.swap(false, Ordering::AcqRel);
+        let next_deadline = self.next_timer_deadline();
+        let now = self.env.clock().monotonic();
+        let is_due = next_deadline.is_some_and(|deadline| deadline <= now);
+        if !is_due && !self.stopping.load(Ordering::Acquire) {
+            let timeout = match next_deadline {
+                Some(deadline) => deadline.since(now),
+                None => Duration::MAX,
+            };
+            self.timer_waker.signal.wait(timeout);
+        }
+        self.timer_waker.awake.store(true, Ordering::Release);
     }
 
     /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
@@ -715,7 +726,7 @@ impl Scheduler {
         })
     }
 
-    /// Starts the threads that each [`ThreadGroup`] lacks.
+    /// Starts the threads that each [`ThreadGroup`] lacks: its initial ones, or a spare one for each that is blocked.
     fn fill_thread_groups(self: &Arc<Self>, tasks: &NodeTasks) -> Result<()> {
         tasks.flush_queue.threads().fill(&|| {
             let queue = Arc::clone(&tasks.flush_queue);

@@ -3,6 +3,10 @@
 //! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator cannot delay
 //! other clients or heartbeats. The node treats the thread like an application thread: the thread is allowed to block
 //! on the disk and on other nodes, and closing the log does not wait for it.
+//!
+//! The module `futures` lets an asynchronous client await the result of a job on this thread, or of a task on the
+//! node's executor. Dropping such a future does not stop the work at once. To keep that work from overtaking a later
+//! call, a call can take a [`Turn`]: a place in the order of the calls on one subject, such as a transactional id.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -186,6 +190,8 @@ mod futures {
         type Output = Result<R>;
 
         fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
+            // A loop over replies that are always ready would never let the application's other tasks run. The yield
+            // point therefore returns `Pending` now and then.
             if self.output.is_complete() {
                 ready!(self.yield_point.poll(context));
             }
@@ -240,6 +246,7 @@ mod futures {
         ) -> Result<R> {
             let result = match self.spawn_for_client(future) {
                 Ok((task, output)) => {
+                    // Dropping the handle cancels the task. `ProcessLocal` skips that in a forked child process.
                     let _task = ProcessLocal::new(task);
                     output.await
                 }
