@@ -15,6 +15,7 @@
 //! If they do, a repair writes that log again. Otherwise it builds a new one with [`RecoveredMetadata::reconstruct`].
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -78,26 +79,31 @@ impl RecoveredMetadata {
     /// Reads the metadata partition, and adds the problems of its content to `verified`.
     pub(super) fn read(storage: &dyn Storage, verified: &mut VerifiedPartition) -> Result<Self> {
         let offsets = verified.summary.offsets.clone();
-        let mut records = Records::default();
-        for path in &verified.segments {
-            records.read_segment(storage, path, offsets.end).map_err(|error| Error::io("read", path, error))?;
-        }
-        let log = records.load_log();
+        let records = Records::read(storage, verified)?;
+        let loaded_log = records.load_log();
+        let required_snapshot = loaded_log.as_ref().ok().and_then(RaftLog::snapshot);
+
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
-        let expected_snapshot = log.as_ref().ok().and_then(RaftLog::snapshot);
         recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
-        if recovered.snapshot_id() < expected_snapshot {
+        if !recovered.has_snapshot_through(required_snapshot) {
             // The log refers to a newer snapshot, which the node may have received from the leader of the quorum.
             recovered.read_snapshot(storage, verified, RECEIVED_SNAPSHOT_FILE)?;
         }
 
-        let expected_records = offsets.end.0.saturating_sub(offsets.start.0);
-        // Unreadable bytes before a valid batch always count as a loss. At the end of the log, they count only if fewer
-        // records were read than the offsets require.
-        let has_lost_records =
-            records.unreadable == UnreadableBytes::BeforeValidBatch || (records.values.len() as u64) < expected_records;
+        recovered.apply_surviving_entries(&records, verified);
+
+        if records.lacks_any_of(&offsets) {
+            recovered.keep_or_report(Err("records are missing".to_owned()), verified);
+        } else {
+            recovered.keep_or_report(loaded_log, verified);
+        }
+        Ok(recovered)
+    }
+
+    /// Applies the Raft entries in `records` to the image, and marks the configs that a lost entry may have changed.
+    fn apply_surviving_entries(&mut self, records: &Records, verified: &mut VerifiedPartition) {
         let replayed = match records.entries() {
-            Ok(entries) => recovered.replay(entries.values()),
+            Ok(entries) => self.replay(entries.values()),
             Err(reason) => Err(reason),
         };
         // An undecodable entry with a valid checksum is from a newer release. Report the problem as `Unsupported`, so
@@ -106,12 +112,9 @@ impl RecoveredMetadata {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }
         // The records after the last readable entry may have included further entries.
-        if records.last_entry_end < offsets.end {
-            recovered.mark_outdated();
+        if records.last_entry_end < verified.summary.offsets.end {
+            self.mark_outdated();
         }
-        let log = if has_lost_records { Err("records are missing".to_owned()) } else { log };
-        recovered.keep_or_report(log, verified);
-        Ok(recovered)
     }
 
     /// Keeps `log` if it is complete, and otherwise makes sure that `verified` has a `Metadata` problem.
@@ -136,6 +139,13 @@ impl RecoveredMetadata {
         self.snapshot.as_ref().map(|(id, _)| *id)
     }
 
+    /// Returns whether the loaded snapshot is the one that ends with the entry `required`, or a newer one. `required`
+    /// is `None` if the Raft log refers to no snapshot.
+    fn has_snapshot_through(&self, required: Option<EntryId>) -> bool {
+        let Some(required) = required else { return true };
+        self.snapshot_id().is_some_and(|loaded| loaded >= required)
+    }
+
     /// Loads the snapshot file `name`, if it exists and is valid or correctable.
     fn read_snapshot(&mut self, storage: &dyn Storage, verified: &mut VerifiedPartition, name: &str) -> Result<()> {
         let path = verified.path.join(name);
@@ -144,8 +154,12 @@ impl RecoveredMetadata {
             verified.problems.push(Problem::new(ProblemKind::Metadata, &path, reason.to_string()));
             content = read_correcting(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
         }
-        // Continue without a file that could not be corrected. Its problem was already reported above.
-        let Some(bytes) = Problem::record_if_invalid(&mut Vec::new(), content)? else { return Ok(()) };
+        let bytes = match content {
+            Ok(Some(bytes)) => bytes,
+            // The file does not exist, or it could not be corrected and its problem was reported above.
+            Ok(None) | Err(Error::CorruptFile { .. }) => return Ok(()),
+            Err(error) => return Err(error),
+        };
         if let Err(reason) = self.restore_snapshot(&bytes) {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &path, reason));
         }
@@ -161,11 +175,10 @@ impl RecoveredMetadata {
 
     /// Returns `log` with the snapshot recorded in it. Fails unless the two together contain every entry.
     fn join_snapshot(&self, mut log: RaftLog) -> std::result::Result<RaftLog, String> {
-        let id = self.snapshot_id();
-        if id < log.snapshot() {
+        if !self.has_snapshot_through(log.snapshot()) {
             return Err(format!("{SNAPSHOT_FILE} is missing or outdated"));
         }
-        let Some(id) = id else { return Ok(log) };
+        let Some(id) = self.snapshot_id() else { return Ok(log) };
         if id.index >= log.end_index() {
             return Err(format!("the log ends before entry {id} of the snapshot"));
         }
@@ -276,6 +289,7 @@ impl RecoveredMetadata {
             let last_known = known.map(|known| known.config.clone().partitions(count).to_description());
             lost.push(LostSettings { topic: name.clone(), last_known });
         }
+        // The default config has no retention limits, so it deletes nothing that the lost config would have kept.
         let config = TopicConfig::new().partitions(count);
         Event::TopicCreated { name, id, config, imported: true }
     }
@@ -379,6 +393,24 @@ enum UnreadableBytes {
 }
 
 impl Records {
+    fn read(storage: &dyn Storage, verified: &VerifiedPartition) -> Result<Self> {
+        let log_end = verified.summary.offsets.end;
+        let mut records = Self::default();
+        for path in &verified.segments {
+            records.read_segment(storage, path, log_end).map_err(|error| Error::io("read", path, error))?;
+        }
+        Ok(records)
+    }
+
+    /// Returns whether records of the partition, which has `offsets`, were lost.
+    ///
+    /// Unreadable bytes before a valid batch always count as a loss. At the end of the log, they count only if fewer
+    /// records were read than the offsets require.
+    fn lacks_any_of(&self, offsets: &Range<Offset>) -> bool {
+        let expected_count = offsets.end.0.saturating_sub(offsets.start.0);
+        self.unreadable == UnreadableBytes::BeforeValidBatch || (self.values.len() as u64) < expected_count
+    }
+
     /// Adds the batches of a segment, except for any unsynced tail after `log_end`.
     fn read_segment(&mut self, storage: &dyn Storage, path: &Path, log_end: Offset) -> io::Result<()> {
         let Some(file) = if_exists(storage.open_read_only(path))? else { return Ok(()) };

@@ -41,7 +41,8 @@ fn tiered_partitions(verified: &VerifiedDirectory) -> impl Iterator<Item = (&Ver
     verified.partitions.iter().filter_map(|partition| Some((partition, partition.tier.file?)))
 }
 
-/// Returns the retained offsets that the files show to be uploaded.
+/// Returns the retained offsets that the local files show to be uploaded: those below the tiered offset that `file`
+/// has recorded, and those that have left the disk.
 fn uploaded_offsets(partition: &VerifiedPartition, file: TierFile) -> Range<Offset> {
     file.log_start..file.tiered_offset.max(partition.tier.local_log_start)
 }
@@ -67,25 +68,10 @@ impl RemoteVerifier<'_> {
         let mut manifests = Vec::new();
         for (partition, file) in tiered_partitions(verified) {
             let prefix = PartitionPrefix { tier: file.id, partition: partition.summary.partition.partition };
-            let remote_only = file.log_start..partition.tier.local_log_start;
-            let loaded = if uploaded_offsets(partition, file).is_empty() {
-                self.manifest_or_empty(prefix)
-            } else {
-                self.required_manifest(prefix)
-            };
-            match loaded {
-                Ok(manifest) => {
-                    self.check_gap(prefix, &manifest, remote_only)?;
-                    if let Some(detail) = self.find_contradiction(partition, &manifest, image) {
-                        let error = self.bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail);
-                        self.add_problem(error, None)?;
-                    }
-                    self.progress.total = self.progress.total.saturating_add(manifest.bytes());
-                    let decode_limit = decompression_limit(image, &partition.summary.partition.topic);
-                    manifests.push((prefix, manifest, decode_limit));
-                }
-                Err(error) => self.add_problem(error, Some(remote_only))?,
-            }
+            let Some(manifest) = self.check_manifest(prefix, partition, file, image)? else { continue };
+            self.progress.total = self.progress.total.saturating_add(manifest.bytes());
+            let decode_limit = decompression_limit(image, &partition.summary.partition.topic);
+            manifests.push((prefix, manifest, decode_limit));
         }
         for (prefix, manifest, decode_limit) in manifests {
             self.check_objects(prefix, manifest, decode_limit)?;
@@ -111,6 +97,7 @@ impl RemoteVerifier<'_> {
             if catalog.log_id != identity.log_id {
                 return fail(TierProblem::OtherLog, "the object belongs to another log");
             }
+            // The owner epoch increases when a restored log takes over the bucket.
             if catalog.owner_epoch < identity.owner_epoch {
                 return fail(TierProblem::Diverged, "the object is older than the restore of this log");
             }
@@ -125,6 +112,33 @@ impl RemoteVerifier<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Reads the manifest of a partition, and compares it with the local files. Returns `None`, after reporting the
+    /// problem, if the manifest is unreadable, or is missing although records were uploaded.
+    fn check_manifest(
+        &mut self,
+        prefix: PartitionPrefix,
+        partition: &VerifiedPartition,
+        file: TierFile,
+        image: &MetadataImage,
+    ) -> Result<Option<Manifest>> {
+        let remote_only = file.log_start..partition.tier.local_log_start;
+        let has_uploads = !uploaded_offsets(partition, file).is_empty();
+        let loaded = if has_uploads { self.required_manifest(prefix) } else { self.manifest_or_empty(prefix) };
+        let manifest = match loaded {
+            Ok(manifest) => manifest,
+            Err(error) => {
+                self.add_problem(error, Some(remote_only))?;
+                return Ok(None);
+            }
+        };
+        self.check_gap(prefix, &manifest, remote_only)?;
+        if let Some(detail) = self.find_contradiction(partition, &manifest, image) {
+            let error = self.bucket.raise(&prefix.manifest_key(), TierProblem::Diverged, detail);
+            self.add_problem(error, None)?;
+        }
+        Ok(Some(manifest))
     }
 
     fn manifest_or_empty(&self, prefix: PartitionPrefix) -> Result<Manifest> {
@@ -177,11 +191,13 @@ impl RemoteVerifier<'_> {
         is_missing.then(|| format!("{name} lacks the record that was uploaded at offset {last_offset}"))
     }
 
+    /// Checks the objects of `manifest` in offset order. Objects that are uploaded meanwhile are not checked.
     fn check_objects(&mut self, prefix: PartitionPrefix, manifest: Manifest, decode_limit: usize) -> Result<()> {
         let end = manifest.end;
         let mut position = manifest.log_start;
         let mut reader = ManifestReader::new(self.bucket.clone(), prefix, Arc::new(manifest));
-        let mut failed_at = None;
+        // The offset at which a failure has last caused the manifest to be read again.
+        let mut retried_at = None;
         while position < end.min(reader.manifest.end) {
             let (next, result) = match reader.object_at(position) {
                 Ok(object) => (object.end, self.check_object(&mut reader, &object, decode_limit)),
@@ -193,13 +209,14 @@ impl RemoteVerifier<'_> {
             };
             match result {
                 Ok(()) => position = next,
-                Err(error) if failed_at == Some(position) || is_outage(&error) => {
+                // The retry has failed too, or the store is out of reach. In the latter case, `add_problem` fails.
+                Err(error) if retried_at == Some(position) || is_outage(&error) => {
                     self.add_problem(error, Some(position..next))?;
                     position = next;
                 }
                 // A running log may have deleted the object, so retry once with the current manifest.
                 Err(_) => {
-                    failed_at = Some(position);
+                    retried_at = Some(position);
                     let current = match self.required_manifest(prefix) {
                         Ok(current) => current,
                         Err(error) => return self.add_problem(error, Some(position..end)),

@@ -152,44 +152,69 @@ impl Plan {
     /// Sorts the problems into those that will be repaired and those that remain: first those of the top-level files,
     /// then those of the metadata log, and then those of each partition.
     fn new(verified: VerifiedDirectory, layout: Layout, uploaded: &UploadedRecords) -> Result<Self> {
+        // With tiered storage, decide first which damaged records can be downloaded from the object store.
         let mut verified = uploaded.prepare_repair(verified, layout)?;
         let mut plan = Self::default();
-        for problem in verified.problems {
-            if layout == Layout::StandaloneLog && is_repairable(&problem) {
-                plan.invalid_files.push(problem);
-            } else {
-                plan.report.remaining.push(problem);
-            }
+        plan.add_top_level_problems(verified.problems, layout);
+        if let Some((metadata_partition, metadata)) = verified.metadata {
+            plan.add_metadata_log(metadata_partition, metadata, &mut verified.partitions, layout)?;
         }
-        plan.report.repaired.clone_from(&plan.invalid_files);
-        if let Some((partition, metadata)) = verified.metadata
-            && !partition.problems.is_empty()
-        {
-            if partition.problems.iter().all(is_repairable) {
-                // This must come first, because a remaining problem rules out a reconstruction.
-                plan.report.remaining.extend(metadata.check_bucket_known(&partition.path, &verified.partitions));
-                plan.choose_new_metadata(metadata, &mut verified.partitions, layout)?;
-            }
-            if plan.new_metadata.is_some() {
-                plan.report.repaired.extend(partition.problems);
-            } else {
-                plan.report.remaining.extend(partition.problems);
-            }
-        }
-        for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
-            // Leave the segments of a cluster unchanged: a repair would discard offsets that other replicas can
-            // restore.
-            if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
-                plan.report.repaired.extend_from_slice(&partition.problems);
-                if let Some(offsets) = offsets_to_discard(&partition) {
-                    plan.report.discarded_offsets.insert(partition.summary.partition.clone(), offsets);
-                }
-                plan.partitions.push(partition);
-            } else {
-                plan.report.remaining.extend(partition.problems);
-            }
+        for partition in verified.partitions {
+            plan.add_partition(partition, layout);
         }
         Ok(plan)
+    }
+
+    fn add_top_level_problems(&mut self, problems: Vec<Problem>, layout: Layout) {
+        for problem in problems {
+            if layout == Layout::StandaloneLog && is_repairable(&problem) {
+                self.report.repaired.push(problem.clone());
+                self.invalid_files.push(problem);
+            } else {
+                self.report.remaining.push(problem);
+            }
+        }
+    }
+
+    /// Plans to replace the metadata log, which is stored in `metadata_partition`, if it is damaged and repairable.
+    fn add_metadata_log(
+        &mut self,
+        metadata_partition: VerifiedPartition,
+        metadata: RecoveredMetadata,
+        partitions: &mut [VerifiedPartition],
+        layout: Layout,
+    ) -> Result<()> {
+        if metadata_partition.problems.is_empty() {
+            return Ok(());
+        }
+        if metadata_partition.problems.iter().all(is_repairable) {
+            // This must come first, because a remaining problem rules out a reconstruction.
+            self.report.remaining.extend(metadata.check_bucket_known(&metadata_partition.path, partitions));
+            self.choose_new_metadata(metadata, partitions, layout)?;
+        }
+        if self.new_metadata.is_some() {
+            self.report.repaired.extend(metadata_partition.problems);
+        } else {
+            self.report.remaining.extend(metadata_partition.problems);
+        }
+        Ok(())
+    }
+
+    /// Plans to repair a damaged partition, if all its problems are repairable.
+    fn add_partition(&mut self, partition: VerifiedPartition, layout: Layout) {
+        if partition.problems.is_empty() {
+            return;
+        }
+        // Leave the segments of a cluster unchanged: a repair would discard offsets that other replicas can restore.
+        if layout == Layout::ClusterNode || !partition.problems.iter().all(is_repairable) {
+            self.report.remaining.extend(partition.problems);
+            return;
+        }
+        self.report.repaired.extend_from_slice(&partition.problems);
+        if let Some(offsets) = offsets_to_discard(&partition) {
+            self.report.discarded_offsets.insert(partition.summary.partition.clone(), offsets);
+        }
+        self.partitions.push(partition);
     }
 
     /// Plans to write a complete metadata log again, or else to reconstruct it from `partitions` if that is safe.

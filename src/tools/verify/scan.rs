@@ -133,6 +133,7 @@ impl<'a> Scanner<'a> {
 
     pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
+        // Only the partitions of a standalone log are compared with the metadata. A node's copy may be outdated.
         let metadata = match &result.metadata {
             Some((_, metadata)) if self.layout == Layout::StandaloneLog => Some(metadata),
             _ => None,
@@ -169,6 +170,7 @@ impl<'a> Scanner<'a> {
         for (name, size) in sizes {
             let mut scanned = progress.done;
             let end = progress.done + size;
+            // The partition can grow or be checked twice, so its progress is capped at the size that was listed.
             let mut on_bytes = |bytes| {
                 scanned = end.min(scanned + bytes);
                 if scanned >= progress.done + PROGRESS_INTERVAL_BYTES {
@@ -255,6 +257,16 @@ impl<'a> Scanner<'a> {
             }
         }
         sizes.retain(|name, _| name.to_string() != METADATA_DIR);
+        self.omit_partitions_being_removed(&mut sizes, metadata)?;
+        Ok(sizes)
+    }
+
+    /// Omits the partitions whose files the log may have begun to delete, because missing files are no problem there.
+    fn omit_partitions_being_removed(
+        &self,
+        sizes: &mut SortedMap<TopicPartition, u64>,
+        metadata: Option<&RecoveredMetadata>,
+    ) -> Result<()> {
         if self.layout == Layout::ClusterNode {
             let node = properties::read_if_intact(self.storage, &self.path.join(META_PROPERTIES_FILE))?;
             let node_id = node.map(|node| node.node_id);
@@ -265,7 +277,7 @@ impl<'a> Scanner<'a> {
                 sizes.retain(|name, _| !self.belongs_to_topic(name, &deletion.name, id));
             }
         }
-        Ok(sizes)
+        Ok(())
     }
 
     /// Returns whether a partition has the name of `topic`, and its directory has no topic id other than `id`.
@@ -295,19 +307,13 @@ impl<'a> Scanner<'a> {
     fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
         let path = self.path.join(META_PROPERTIES_FILE);
         let expected = metadata.and_then(|metadata| metadata.image.cluster_id());
-        let description = if let Some(meta) = properties::read_if_intact(self.storage, &path)? {
-            match (meta.cluster_id.as_deref(), expected) {
-                (Some(found), Some(expected)) if found != expected => {
-                    "the cluster id differs from that in the metadata log"
-                }
-                _ => return Ok(None),
-            }
-        } else if file_exists(self.storage, &path)? {
-            "the file is corrupt"
-        } else {
-            return Ok(None);
+        let problem = |description: &str| Problem::new(ProblemKind::DerivedFile, &path, description);
+        let Some(meta) = properties::read_if_intact(self.storage, &path)? else {
+            let is_corrupt = file_exists(self.storage, &path)?;
+            return Ok(is_corrupt.then(|| problem("the file is corrupt")));
         };
-        Ok(Some(Problem::new(ProblemKind::DerivedFile, &path, description)))
+        let (Some(found), Some(expected)) = (meta.cluster_id.as_deref(), expected) else { return Ok(None) };
+        Ok((found != expected).then(|| problem("the cluster id differs from that in the metadata log")))
     }
 
     /// Checks the metadata log, if the directory should have one. Corrects `layout` if the metadata is a cluster's.
@@ -374,7 +380,8 @@ impl<'a> Scanner<'a> {
             self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
             // If the log was closed both before and after the check, no file can have changed, so the check need not be
             // repeated.
-            if result.is_clean && self.is_closed(&result.path)? {
+            let was_closed_before = result.is_clean;
+            if was_closed_before && self.is_closed(&result.path)? {
                 break;
             }
             let earlier = result.problems;
