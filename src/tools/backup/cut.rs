@@ -15,10 +15,16 @@
 //! - A coordinator's batch depends on those that any coordinator wrote at an earlier time.
 //! - A commit of offsets or of a transaction depends on all records that were acknowledged before it.
 //!
-//! The files do not show the last kind, but it needs no check. Suppose that the cut includes a commit, and that a
-//! record was acknowledged before that commit. Each pass reads the coordinators' partitions first, so the pass that
-//! copied the commit has copied the record too. The cut leaves out such a record only if the record follows an excluded
-//! batch of a coordinator. The commit would then follow that batch as well, and the third kind would exclude it.
+//! For example, suppose that pass 2 copies a commit of offset 100 in `orders-0`, and that the cut ends `orders-0` at
+//! offset 90. A consumer of the restored log would skip the next ten records that are appended. The cut therefore moves
+//! back to just before that commit. This can exclude the dependencies of further batches, so the search repeats until
+//! no end moves.
+//!
+//! The files do not show the last kind of dependency, but it needs no check. Suppose that the cut includes a commit,
+//! and that a record was acknowledged before that commit. Each pass reads the coordinators' partitions first, so the
+//! pass that copied the commit has copied the record too. The cut leaves out the record only if the record follows an
+//! excluded batch of a coordinator. The commit would then follow that batch as well, and the third kind of dependency
+//! would exclude the commit.
 
 use bytes::Bytes;
 
@@ -40,6 +46,9 @@ use crate::util::collections::{SortedMap, SortedSet};
 
 /// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
 /// the first three phases end one transaction, and the last phase belongs to the next transaction.
+///
+/// For example, a transaction writes its `Records` in epoch 4. Its `Decision`, `Markers` and `Completion` have epoch 5,
+/// and so do the `Records` of the producer's next transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     /// The coordinator records that the transaction will commit.
@@ -116,7 +125,8 @@ impl Dependencies {
         entries.max(usize::from(self.written_at.is_some()))
     }
 
-    /// Returns whether a coordinator has written this batch after one with the timestamp `other`.
+    /// Returns whether a coordinator has written this batch after one with the timestamp `other`. Returns `false` if
+    /// this is not a coordinator's batch, or if there is no other batch.
     fn follows_time(&self, other: Option<Timestamp>, ties: EqualTimes) -> bool {
         let (Some(own), Some(other)) = (self.written_at, other) else { return false };
         match ties {
@@ -212,7 +222,7 @@ impl Window {
     }
 }
 
-/// The point at which each partition ends in the backup.
+/// The point at which each partition ends in the backup. It has the same keys as the windows that it was chosen from.
 pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut that includes the first pass and every dependency of its batches, or `None` if there is no
@@ -246,7 +256,8 @@ fn search_strictest(windows: &SortedMap<TopicPartition, Window>) -> Option<Cut> 
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
     for isolation_level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
-        // The stricter assumption fails only if the writer's clock has not advanced since the first pass.
+        // `Dependent` is the stricter assumption. It fails only if the writer's clock has not advanced since the first
+        // pass.
         for ties in [EqualTimes::Dependent, EqualTimes::Independent] {
             if let Some(cut) = search(windows, isolation_level, ties) {
                 return Some(cut);
@@ -280,34 +291,28 @@ fn search(
 ) -> Option<Cut> {
     let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.latest_end())).collect();
     loop {
-        let first_excluded = first_excluded_stages(windows, &cut);
+        let excluded_stages = first_excluded_stages(windows, &cut);
         let first_excluded_time = excluded_batches(windows, &cut).filter_map(|batch| batch.written_at).min();
-        let mut lowered = Vec::new();
+        let depends_on_excluded = |batch: &Dependencies| {
+            let mut commits = batch.commits.iter();
+            batch.follows_any(&excluded_stages)
+                || batch.follows_time(first_excluded_time, ties)
+                || commits.any(|(name, offset)| is_ahead_of_cut(name, *offset, windows, &cut, isolation_level))
+        };
+        let mut lowered_ends = Vec::new();
         for ((name, window), end) in windows.iter().zip(cut.values()) {
-            for (start, batch) in &window.batches {
-                if start.offset >= end.offset {
-                    break;
-                }
-                let follows_excluded_stage = batch.follows_any(&first_excluded);
-                let follows_excluded_time = batch.follows_time(first_excluded_time, ties);
-                let commits_excluded_offset = batch
-                    .commits
-                    .iter()
-                    .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level));
-                if follows_excluded_stage || follows_excluded_time || commits_excluded_offset {
-                    if start.offset < window.ends[FIRST_PASS].offset {
-                        return None;
-                    }
-                    // End the partition before this batch.
-                    lowered.push((name.clone(), *start));
-                    break;
-                }
+            let mut included = window.batches.iter().take_while(|(start, _)| start.offset < end.offset);
+            // The partition must end before its first batch that depends on an excluded one.
+            let Some((new_end, _)) = included.find(|(_, batch)| depends_on_excluded(batch)) else { continue };
+            if new_end.offset < window.ends[FIRST_PASS].offset {
+                return None;
             }
+            lowered_ends.push((name.clone(), *new_end));
         }
-        if lowered.is_empty() {
+        if lowered_ends.is_empty() {
             return Some(cut);
         }
-        cut.extend(lowered);
+        cut.extend(lowered_ends);
     }
 }
 

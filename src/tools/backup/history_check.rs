@@ -36,6 +36,8 @@ use crate::util::collections::SortedMap;
 #[derive(Default)]
 pub(super) struct PreviousBackup {
     metadata_version: u64,
+    /// The first leader epoch after the log's last restore, or `None` if it was never restored. Each restore chooses
+    /// another one, so it identifies the history.
     restore_epoch: Option<LeaderEpoch>,
     partitions: Vec<PartitionEnd>,
     /// The files by directory.
@@ -74,15 +76,18 @@ impl PreviousBackup {
                 return Err(other_history(dir, &previous.name.to_string()));
             }
         }
-        let point = backup_point(self.metadata_version, self.partitions.iter().map(|partition| partition.offset));
-        // Each restore chooses another first leader epoch, so that epoch identifies the history.
-        let is_other_history = self.restore_epoch != image.first_leader_epoch();
-        // The image has the point of the backup from which the log was restored.
-        let has_diverged = is_other_history && point > image.backup_point();
-        if has_diverged || image.version() < self.metadata_version {
+        if self.has_diverged_from(image) || image.version() < self.metadata_version {
             return Err(other_history(dir, METADATA_DIR));
         }
         Ok(())
+    }
+
+    /// Returns whether the log is in another history, and was restored from an older backup than this one.
+    fn has_diverged_from(&self, image: &MetadataImage) -> bool {
+        let is_other_history = self.restore_epoch != image.first_leader_epoch();
+        let own_point = backup_point(self.metadata_version, self.partitions.iter().map(|partition| partition.offset));
+        let restored_from = image.backup_point();
+        is_other_history && own_point > restored_from
     }
 
     /// Fails unless the new `copies`, which must be flushed, continue the partitions whose topics still exist.
@@ -116,8 +121,12 @@ impl PreviousBackup {
         let mut replaced = Vec::new();
         for file in self.files_of(name) {
             let Some(base) = parse_segment_name(&file.name) else { continue };
-            let reused = copy.segments.get(&base).map_or(0, |segment| segment.reused);
-            if reused < file.copy.len && file.copy.end_offset > copy.log_start {
+            // The new copy of a segment reuses this backup's file only if the log's segment starts with those bytes.
+            let reused_bytes = copy.segments.get(&base).map_or(0, |segment| segment.reused);
+            let is_replaced = reused_bytes < file.copy.len;
+            let has_retained_offsets = file.copy.end_offset > copy.log_start;
+            if is_replaced && has_retained_offsets {
+                // Count all bytes as reused, so that they are read from this backup's file.
                 replaced.push((base, FileCopy { reused: file.copy.len, ..file.copy }));
             }
         }

@@ -26,9 +26,10 @@
 //! backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it ends. If
 //! one of them has replaced a topic whose committed offsets are deleted only after the cut, the backup tries again.
 //!
-//! A late deletion could lose *old* records, those from before the backup. The application may have moved them to
-//! another topic after the cut. If a partition loses all its old records after pass 2 has started, the backup therefore
-//! tries again. That happens at most once for each partition.
+//! A late deletion could lose *old* records, those from before the backup. Suppose that the application copies topic A
+//! to topic B after the cut, and then deletes A. The backup would have neither A nor the copies in B. If a partition
+//! loses all its old records after pass 2 has started, the backup therefore tries again. That happens at most once for
+//! each partition.
 //!
 //! On a node of a cluster, a pass copies each replica up to its high watermark. The replicas lag independently, so the
 //! pass first waits until each high watermark has reached the current end of its log. It then finds everything that has
@@ -245,6 +246,15 @@ impl TopicKind {
     }
 }
 
+/// How the copy of a newly selected partition gets its records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewCopy {
+    /// The passes have not begun, and the copy will be synchronized before they do.
+    AwaitsSynchronization,
+    /// The passes have begun. The partition counts as empty in the earlier ones, and the next one copies its batches.
+    StartsEmpty,
+}
+
 /// The result of one attempt to copy the log.
 enum Attempt {
     Consistent(Box<MetadataImage>, Cut),
@@ -331,15 +341,15 @@ impl Backup<'_> {
     }
 
     fn attempt(&mut self) -> Result<Attempt> {
-        self.select_partitions(|_, _| {})?;
-        // The download comes last, so check now that it can work.
+        self.select_partitions(NewCopy::AwaitsSynchronization)?;
+        // Records that are only in the object store are downloaded last, so check now that they can be read.
         if !self.staging.options.local_only {
             self.update_copies(|copy, _| copy.source.check_remote_readable())?;
         }
         // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
         // which keeps the three passes short.
         self.synchronize()?;
-        let image = self.select_partitions(|_, _| {})?;
+        let image = self.select_partitions(NewCopy::AwaitsSynchronization)?;
         self.synchronize()?;
         let image_before_passes = current_image(self.log, self.node)?;
         let snapshot = self.run_passes(image)?;
@@ -407,7 +417,7 @@ impl Backup<'_> {
     /// consistent cut.
     fn run_passes(&mut self, mut image: sync::Arc<MetadataImage>) -> Result<Option<Snapshot>> {
         let mut copies_with_old_records = 0;
-        let mut budget = MAX_DEPENDENCIES;
+        let mut dependency_budget = MAX_DEPENDENCIES;
         for copy in self.copies.values_mut() {
             copy.window = Window::default();
         }
@@ -415,10 +425,10 @@ impl Backup<'_> {
             for kind in READ_ORDER {
                 if self.source_node.is_some() {
                     // The wait must include the partitions that are new.
-                    self.select_partitions(PartitionCopy::start_empty)?;
+                    self.select_partitions(NewCopy::StartsEmpty)?;
                     self.wait_for_high_watermarks(kind)?;
                 }
-                let latest = self.select_partitions(PartitionCopy::start_empty)?;
+                let latest = self.select_partitions(NewCopy::StartsEmpty)?;
                 // The last of these images decides which topics the backup has. It is read after the commits of pass 2.
                 if pass == SECOND_PASS {
                     image = latest;
@@ -426,26 +436,31 @@ impl Backup<'_> {
                 if pass == SECOND_PASS && kind == TopicKind::Offsets {
                     copies_with_old_records = self.count_copies_with_old_records();
                 }
-                self.update_copies_of(&[kind], |copy, staging| copy.run_pass(pass, &mut budget, staging))?;
+                self.update_copies_of(&[kind], |copy, staging| copy.run_pass(pass, &mut dependency_budget, staging))?;
             }
         }
-        let mut windows = SortedMap::new();
-        for (name, copy) in &mut self.copies {
-            windows.insert(name.clone(), mem::take(&mut copy.window));
-        }
-        let mut clocks = Clocks::One;
-        if let Some(source_node) = &self.source_node {
-            clocks = Clocks::OnePerNode;
-            for ((name, copy), window) in self.copies.iter().zip(windows.values_mut()) {
-                // The batches of a replica that is out of sync may arrive too late for any cut. The backup is partial.
-                if !source_node.is_in_sync(&image, copy.topic_id, name.partition) {
-                    window.batches.clear();
-                }
-            }
-        }
+        let mut windows = self.take_windows(&image);
+        let clocks = if self.source_node.is_some() { Clocks::OnePerNode } else { Clocks::One };
         let Some(cut) = find_cut(&mut windows, clocks) else { return Ok(None) };
         let partitions_with_stale_commits = partitions_with_stale_commits(&windows, &cut);
         Ok(Some(Snapshot { cut, image, copies_with_old_records, partitions_with_stale_commits }))
+    }
+
+    /// Takes each copy's *window*: its end in each pass, and the dependencies of the batches that the passes copied.
+    fn take_windows(&mut self, image: &MetadataImage) -> SortedMap<TopicPartition, Window> {
+        let mut windows = SortedMap::new();
+        for (name, copy) in &mut self.copies {
+            let mut window = mem::take(&mut copy.window);
+            // The batches of a replica that is out of sync may arrive too late for any cut. The backup is partial then,
+            // so their dependencies are ignored.
+            if let Some(source_node) = &self.source_node
+                && !source_node.is_in_sync(image, copy.topic_id, name.partition)
+            {
+                window.batches.clear();
+            }
+            windows.insert(name.clone(), window);
+        }
+        windows
     }
 
     fn count_copies_with_old_records(&self) -> usize {
@@ -476,11 +491,8 @@ impl Backup<'_> {
         Ok(())
     }
 
-    /// Makes the set of copies match the latest metadata, and returns that. Calls `prepare` on each new copy.
-    fn select_partitions(
-        &mut self,
-        prepare: fn(&mut PartitionCopy, &mut Staging<'_>),
-    ) -> Result<sync::Arc<MetadataImage>> {
+    /// Makes the set of copies match the latest metadata, and returns that metadata.
+    fn select_partitions(&mut self, new_copy: NewCopy) -> Result<sync::Arc<MetadataImage>> {
         let image = current_image(self.log, self.node)?;
         self.discard_obsolete_copies(&image)?;
         for (topic, name) in all_partitions(&image) {
@@ -489,7 +501,9 @@ impl Backup<'_> {
                 copy.source.visibility = visibility;
             } else if self.belongs_in_backup(&image, topic.id, &name)? {
                 let mut copy = self.new_copy(topic, &name, visibility)?;
-                prepare(&mut copy, &mut self.staging);
+                if new_copy == NewCopy::StartsEmpty {
+                    copy.start_empty(&mut self.staging);
+                }
                 self.copies.insert(name, copy);
             }
         }
@@ -560,7 +574,8 @@ impl Backup<'_> {
             if !copy.omitted.is_empty() {
                 gaps.omitted.insert(name.clone(), copy.omitted.clone());
             }
-            // In a replica that is in sync, these records have arrived during the backup.
+            // Unconfirmed records are those above the high watermark. In a replica that is in sync, they have arrived
+            // during the backup, so they are no gap.
             if gaps.out_of_sync.contains(name) && !copy.unconfirmed_offsets().is_empty() {
                 gaps.unconfirmed.insert(name.clone(), copy.unconfirmed_offsets());
             }

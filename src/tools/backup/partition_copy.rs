@@ -115,14 +115,15 @@ impl PartitionCopy {
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
             self.omitted = files.log_start()..files.local_log_start;
-            if files.latest_epoch() != self.latest_epoch() {
+            let may_be_truncated = files.latest_epoch() != self.latest_epoch();
+            if may_be_truncated {
                 self.next_comparison = Comparison::WholeSegment;
             }
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
-                let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
-                // An evicted segment is now only in the object store. Keeping its copy saves a download.
-                is_local || (is_evicted && !staging.options.local_only)
+                let is_only_remote = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
+                // If a segment is now only in the object store, keeping its copy saves a download.
+                is_local || (is_only_remote && !staging.options.local_only)
             });
             if !staging.options.local_only {
                 self.remote = files.remote_at(files.log_start()).cloned();
@@ -168,21 +169,32 @@ impl PartitionCopy {
     /// Returns [`Error::LogChanged`] if the dependencies of the new batches cannot be recorded.
     pub(super) fn run_pass(&mut self, pass: usize, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
         match self.copy_new_batches(budget, staging) {
-            // The backup has no commits from pass 3, so nothing in it depends on the missed batches, and the copy can
-            // end here. Synchronizing would be wrong: it could drop older records on which an included commit depends.
-            Err(Error::LogChanged { .. }) if pass == THIRD_PASS && !self.may_have_dependencies() => {}
-            // A partition that depends on no other can end later than the rest, so it need not repeat the attempt.
-            Err(error @ Error::LogChanged { .. }) if !self.may_have_dependencies() => {
-                self.synchronize(staging)?;
-                // That may have copied the partition's first transactional batch, without recording its dependencies.
-                if self.may_have_dependencies() {
-                    return Err(error);
-                }
-                self.window.ends = [self.end(); 3];
-            }
-            result => result?,
+            Ok(()) => {}
+            Err(error @ Error::LogChanged { .. }) => self.continue_after_missed_batches(pass, error, staging)?,
+            Err(error) => return Err(error),
         }
         self.window.ends[pass] = self.end();
+        Ok(())
+    }
+
+    /// Handles a `pass` that could not copy all new batches. A partition without dependencies can end earlier or later
+    /// than the others, so the backup can continue. For any other partition, returns `error`, which makes the backup
+    /// start another attempt.
+    fn continue_after_missed_batches(&mut self, pass: usize, error: Error, staging: &mut Staging<'_>) -> Result<()> {
+        if self.may_have_dependencies() {
+            return Err(error);
+        }
+        // The backup has no commits from pass 3, so nothing in it depends on the missed batches, and the copy can end
+        // here. Synchronizing would be wrong: it could drop older records on which an included commit depends.
+        if pass == THIRD_PASS {
+            return Ok(());
+        }
+        self.synchronize(staging)?;
+        // Synchronizing may have copied the partition's first transactional batch, without recording its dependencies.
+        if self.may_have_dependencies() {
+            return Err(error);
+        }
+        self.window.ends = [self.end(); 3];
         Ok(())
     }
 
@@ -226,8 +238,12 @@ impl PartitionCopy {
             }
             let log_end = files.scan(from.max(files.local_log_start), &mut hint, &mut copy_batch)?;
             self.metadata_files = files.metadata_files(self.topic_id, from, self.has_transactions).into();
-            // The scan has no result if it has stopped at the high watermark of a replica.
-            if log_end.is_none_or(|end| end == self.end().offset) { Ok(()) } else { Err(changed.clone()) }
+            match log_end {
+                // The scan has stopped at the high watermark of a replica.
+                None => Ok(()),
+                Some(log_end) if log_end == self.end().offset => Ok(()),
+                Some(_) => Err(changed.clone()),
+            }
         })
     }
 
@@ -266,6 +282,7 @@ impl PartitionCopy {
             self.tail.push(header, bytes);
             self.tail.last_batch = Some(*batch);
         }
+        // The batch is committed, so the high watermark is at least at its end.
         self.tail.confirm(header.next_offset());
         if dependencies.count() > 0 {
             self.window.batches.push((start, dependencies));

@@ -1,9 +1,11 @@
 //! Establishes that the node of a cluster which is being backed up has everything that the cluster has acknowledged.
 //!
 //! An in-sync replica has all committed records, but the node's own view of the ISR proves nothing: a node that is cut
-//! off does not learn that it was removed. After the passes, the backup therefore brings that view up to date. If a
-//! partition still has the partition epoch that it had before the passes, and the node is in sync, then the node was in
-//! sync throughout. Each pass also waits for the high watermarks, because a follower learns late what is committed.
+//! off does not learn that it was removed. After the *passes*, the final rounds in which it copies new batches, the
+//! backup therefore brings that view up to date. Every change to an ISR increases the partition epoch. If a partition
+//! still has the epoch that it had before the passes, and the node is in sync, then the node was in sync throughout.
+//!
+//! Each pass also waits for the high watermarks, because a follower learns late what is committed.
 
 use std::time::Duration;
 
@@ -73,7 +75,8 @@ impl<'a> SourceNode<'a> {
         let (missing, out_of_sync) = Default::default();
         let mut source = Self { log, node, clock, id, allows_gaps, may_be_outdated: false, missing, out_of_sync };
         // A node in another process takes seconds to respond, so it is asked only after the passes.
-        if node.is_some() || !source.is_running()? {
+        let runs_in_other_process = node.is_none() && source.is_running()?;
+        if !runs_in_other_process {
             source.update_metadata()?;
         }
         source.wait_until_in_sync()?;
@@ -137,8 +140,7 @@ impl<'a> SourceNode<'a> {
             let epoch_in = |image: &MetadataImage| {
                 image.partition(topic.id, name.partition).map_or_default(|found| found.state.partition_epoch)
             };
-            let is_known_gap = self.missing.contains(&name) || self.out_of_sync.contains(&name);
-            if !is_known_gap && epoch_in(&image) != epoch_in(before) {
+            if !self.is_known_gap(&name) && epoch_in(&image) != epoch_in(before) {
                 return Ok(false);
             }
         }
@@ -155,12 +157,15 @@ impl<'a> SourceNode<'a> {
     /// Adds the partitions of `image` that have gaps to `gaps`. `is_copied` tells whether the backup has a partition.
     pub(super) fn add_gaps(&self, image: &MetadataImage, is_copied: impl Fn(&TopicPartition) -> bool, gaps: &mut Gaps) {
         for (_, name) in all_partitions(image) {
-            let is_known_gap = self.missing.contains(&name) || self.out_of_sync.contains(&name);
-            if is_known_gap || self.may_be_outdated {
+            if self.is_known_gap(&name) || self.may_be_outdated {
                 let list = if is_copied(&name) { &mut gaps.out_of_sync } else { &mut gaps.missing };
                 list.insert(name);
             }
         }
+    }
+
+    fn is_known_gap(&self, name: &TopicPartition) -> bool {
+        self.missing.contains(name) || self.out_of_sync.contains(name)
     }
 
     /// Waits up to the API timeout until the replicas of a node in this process are in sync, as they may not be just
@@ -260,6 +265,8 @@ impl<'a> SourceNode<'a> {
         copies: Vec<&'c PartitionCopy>,
     ) -> Result<Vec<&'c PartitionCopy>> {
         let replica_of = |copy: &PartitionCopy| self.open_replica(copy.topic_id, copy.source.name.partition);
+        // Each replica must commit up to its current log end offset. That offset is unknown for a replica that is not
+        // open yet, so such a replica must commit its whole log.
         let end_of = |copy| replica_of(copy).map_or(Offset::MAX, |replica| replica.log_end_offset());
         let mut lagging: Vec<_> = copies.into_iter().map(|copy| (copy, end_of(copy))).collect();
         let scheduler = node.scheduler();
@@ -292,7 +299,7 @@ impl<'a> SourceNode<'a> {
         if !lagging.is_empty() && self.is_running()? {
             self.poll(|| {
                 while let Some((copy, end)) = lagging.last() {
-                    if copy.source.checkpointed_high_watermark()? < Some(*end) {
+                    if !checkpoint_has_reached(copy, *end)? {
                         return Ok(false);
                     }
                     lagging.pop();
@@ -304,7 +311,7 @@ impl<'a> SourceNode<'a> {
         for (copy, end) in lagging {
             // A truncation lowers the log end offset.
             let end = copy.source_end().map_or(end, |latest| latest.min(end));
-            if copy.source.checkpointed_high_watermark()? < Some(end) {
+            if !checkpoint_has_reached(copy, end)? {
                 stalled.push(copy);
             }
         }
@@ -334,4 +341,10 @@ impl<'a> SourceNode<'a> {
         let source = &self.log.source;
         Ok(matches!(lock_if_log(&*source.storage, &source.directory), Err(Error::Locked { .. })))
     }
+}
+
+/// Returns whether the node has stored a high watermark of at least `offset` for the source of `copy`.
+fn checkpoint_has_reached(copy: &PartitionCopy, offset: Offset) -> Result<bool> {
+    let stored = copy.source.checkpointed_high_watermark()?;
+    Ok(stored.is_some_and(|high_watermark| high_watermark >= offset))
 }
