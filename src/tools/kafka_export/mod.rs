@@ -264,21 +264,19 @@ impl<'a> Source<'a> {
         let topic_id = log.topic_id(&name)?;
         let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
         let is_other_topic = topic_id.is_some_and(|id| id != topic.id);
-        if !is_other_topic
-            && !self.gaps.may_lack_latest_records(&source.name)
-            && self.has_committed_records(topic, &source)?
-        {
-            Ok(source)
-        } else {
-            Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })
+        let is_partial_backup = self.gaps.may_lack_latest_records(&source.name);
+        if is_other_topic || is_partial_backup || !self.has_committed_records(topic, &source)? {
+            return Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition });
         }
+        Ok(source)
     }
 
     fn has_committed_records(&self, topic: &TopicImage, source: &PartitionSource) -> Result<bool> {
         source.with_files(|files| {
             let has_segments = !files.segments.is_empty();
             Ok(match self.kind {
-                // A crash can interrupt the creation of a partition, which is then empty.
+                // A crash can interrupt the creation of a partition, which then has no segments. That is harmless
+                // unless its other files show that it has had records, in which case `check_first_segment` fails.
                 SourceKind::Standalone => has_segments || files.check_first_segment(files.local_log_start).is_ok(),
                 SourceKind::ClusterNode(id) => has_segments && self.is_in_sync(id, topic, source.name.partition),
             })
@@ -323,6 +321,7 @@ impl<'a> Export<'a> {
             settings::check(topic, replicas.len())?;
         }
 
+        // Each step below raises `maxima` to the highest producer id and leader epoch that it exports.
         let mut maxima = Maxima { producer_id: source.image.next_producer_id(), leader_epoch: LeaderEpoch(0) };
         for &topic in &selected {
             let mut partitions = Vec::new();
@@ -367,7 +366,7 @@ impl<'a> Export<'a> {
         Ok(Self { topics, copies, state_topics, coordinators, replicas, maxima, now: now.wall, report })
     }
 
-    /// Performs steps 2 to 5 of the module documentation.
+    /// Marks the target as unfinished, writes the partitions, checkpoints and metadata, and then lets Kafka start.
     fn write(
         mut self,
         source: &Path,
@@ -397,7 +396,7 @@ impl<'a> Export<'a> {
 
         target.write_checkpoint(CheckpointKind::LogStart, &start_offsets)?;
         target.write_checkpoint(CheckpointKind::RecoveryPoint, &end_offsets)?;
-        // Without this, nothing would be readable until the ISR has reached its minimum size.
+        // Without high watermarks, nothing would be readable until the ISR has reached its minimum size.
         target.write_checkpoint(CheckpointKind::HighWatermark, &end_offsets)?;
         // Kafka uses the leader epochs of the internal topics as coordinator epochs, so those increase as well.
         let next_epoch = LeaderEpoch(epoch.0 + 1);

@@ -50,7 +50,9 @@ impl Maxima {
 }
 
 /// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as aborted,
-/// but Kafka would give them the result of the producer's next marker.
+/// but Kafka would give them the result of the producer's next marker, so the export leaves out their batches.
+///
+/// Each entry has the producer and the offsets within which it wrote those batches.
 #[derive(Debug, Default)]
 struct AbandonedTransactions(Vec<(ProducerId, Range<Offset>)>);
 
@@ -218,9 +220,8 @@ impl ScannedPartition {
         let Some(remote) = &self.remote else { return Ok(()) };
         let mut current: Option<SegmentWriter> = None;
         remote.scan_as_segments(remote.offsets.clone(), self.segment_bytes, &mut |batch, bytes| {
-            if batch.position == 0
-                && let Some(full) = current.take()
-            {
+            let starts_segment = batch.position == 0;
+            if starts_segment && let Some(full) = current.take() {
                 full.finish(on_copied)?;
             }
             let writer = match &mut current {

@@ -94,7 +94,7 @@ impl<'a> Target<'a> {
         let path = self.directory.join(name.to_string());
         let is_taken = self.storage.list(&path).is_ok();
         if is_taken {
-            // This fails if the name differs only in case from that of another partition.
+            // A file system that ignores case finds `Orders-0` under the name `orders-0`. `insert` fails in that case.
             DirectoryNames::read(self.storage, self.directory)?.insert(&name.to_string())?;
         }
         restrict_access(self.storage, self.directory, source)?;
@@ -159,13 +159,15 @@ impl Snapshot {
             let is_control = batch.header().is_control();
             for record in batch.records() {
                 let value = record.value().unwrap_or_default();
-                let lists_voters =
-                    is_control && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters);
-                if lists_voters && !has_single_voter(value) {
-                    // Another voter could become the first controller, and would not know the topics.
-                    return Err(invalid(&snapshot.path));
-                }
-                if !is_control && starts_exported_records(value) {
+                if is_control {
+                    let lists_voters =
+                        ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters);
+                    if lists_voters && !has_single_voter(value) {
+                        // Another voter could become the first controller, and would not know the topics.
+                        return Err(invalid(&snapshot.path));
+                    }
+                } else if starts_exported_records(value) {
+                    // An export was interrupted after it had extended the snapshot. From here on, keep only the footer.
                     has_reached_earlier_export = true;
                 }
             }

@@ -139,26 +139,7 @@ impl<'a> KafkaImport<'a> {
 
         let mut import = Import { options, source: &source, target, progress };
         import.write_metadata(&report.topics)?;
-        let mut names = DirectoryNames::read(storage, &transfer.target)?;
-        for topic in &report.topics {
-            for partition in 0..topic.config.partitions {
-                let name = TopicPartition { topic: topic.name.clone(), partition };
-                names.insert(&name.to_string())?;
-                if source.partitions.contains_key(&name) {
-                    let copied = import.copy_partition(&name, topic.id);
-                    if let Err(error) = copied {
-                        // If the copy fails, first check whether the source has changed, and report that instead. A
-                        // running broker is the most likely reason for a file to disappear.
-                        source.check_unchanged()?;
-                        return Err(error);
-                    }
-                }
-                let recovery = import.recover_partition(&name, topic)?;
-                if !recovery.is_intact() {
-                    report.recovery_problems.push((name, recovery));
-                }
-            }
-        }
+        import.write_partitions(&mut report)?;
         source.check_unchanged()?;
         import.target.finish()?;
         report.copied_bytes = total_bytes;
@@ -204,6 +185,33 @@ impl Import<'_> {
         }
         let directory_id = DirectoryId(Random::seeded(self.options.seed).uuid());
         self.target.write_metadata(cluster_id, directory_id, commands)?;
+        Ok(())
+    }
+
+    /// Copies and recovers each partition of the topics in `report`, and adds the problems of the recovery to `report`.
+    fn write_partitions(&mut self, report: &mut ImportReport) -> Result<()> {
+        let transfer = &self.options.transfer;
+        let mut names = DirectoryNames::read(&*transfer.storage, &transfer.target)?;
+        for topic in &report.topics {
+            for partition in 0..topic.config.partitions {
+                let name = TopicPartition { topic: topic.name.clone(), partition };
+                // This fails if the file system would mistake the name for another, such as `Orders-0` for `orders-0`.
+                names.insert(&name.to_string())?;
+                if self.source.partitions.contains_key(&name) {
+                    let copied = self.copy_partition(&name, topic.id);
+                    if let Err(error) = copied {
+                        // A running broker is the most likely reason for a file to disappear. If the source has
+                        // changed, report that instead.
+                        self.source.check_unchanged()?;
+                        return Err(error);
+                    }
+                }
+                let recovery = self.recover_partition(&name, topic)?;
+                if !recovery.is_intact() {
+                    report.recovery_problems.push((name, recovery));
+                }
+            }
+        }
         Ok(())
     }
 

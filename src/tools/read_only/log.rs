@@ -147,8 +147,10 @@ impl ReadOnlyLog {
     pub fn named_cluster_id(&self) -> Result<Option<String>> {
         let image = self.log.image()?;
         let Some(id) = image.cluster_id() else { return Ok(None) };
-        // A generated id has the form of a topic id, but so can that of a cluster.
-        let is_named = image.is_cluster() || image.original_cluster_id() == Some(id) || id.parse::<TopicId>().is_err();
+        let is_from_cluster = image.is_cluster() || image.original_cluster_id() == Some(id);
+        // A standalone log generates an id in the form of a topic id. A cluster's id can have that form too.
+        let looks_generated = id.parse::<TopicId>().is_ok();
+        let is_named = is_from_cluster || !looks_generated;
         Ok(is_named.then(|| id.to_owned()))
     }
 
@@ -406,7 +408,8 @@ fn held_groups<'a>(topics: &'a SortedMap<String, StoredTopic>, partition: &Topic
     }
 }
 
-/// Returns the lowest offset that `groups` have committed in `partition`. A group without a commit counts as offset 0.
+/// Returns the lowest offset that `groups` have committed in `partition`, or `None` if `groups` is empty. A group
+/// without a commit counts as offset 0.
 fn lowest_commit(
     groups: &[String],
     offsets: &SortedMap<&String, Vec<GroupOffset>>,

@@ -82,7 +82,7 @@ pub(crate) struct StoredLog {
 #[derive(Debug)]
 struct CachedMetadata {
     partition: ReadOnlyPartition,
-    /// The log end offset of the metadata log when `image` was loaded.
+    /// The log end offset of the metadata log when `image` was loaded, or `None` before the first load.
     end: Option<Offset>,
     image: sync::Arc<MetadataImage>,
 }
@@ -126,17 +126,20 @@ impl StoredLog {
     /// Returns whether `node`, which owns the directory, was closed cleanly, and had the cluster's latest metadata
     /// then.
     ///
-    /// The metadata was the latest if it records the node's own shutdown, or if the other active voters were no
-    /// majority, and so could commit nothing without the node. Otherwise the node was cut off, and the controller may
-    /// have removed it from every ISR.
+    /// The metadata was the latest if it records the node's own shutdown. It was also the latest if the other active
+    /// voters were no majority, because they could then commit nothing without the node. For example, this holds for
+    /// the second of three voters to shut down. Otherwise the node was cut off, and the controller may have removed it
+    /// from every ISR.
     pub(crate) fn was_closed_with_latest_metadata(&self, node: NodeId) -> Result<bool> {
         if !self.was_closed_cleanly()? {
             return Ok(false);
         }
         let image = self.image()?;
         let voters = self.voters(node)?;
-        let remaining = voters.iter().filter(|voter| **voter != node && image.active_node_epoch(**voter).is_some());
-        Ok(image.has_shut_down(node) || remaining.count() <= voters.len() / 2)
+        let is_active = |voter: NodeId| image.active_node_epoch(voter).is_some();
+        let other_active_voters = voters.iter().filter(|voter| **voter != node && is_active(**voter)).count();
+        let others_are_majority = other_active_voters > voters.len() / 2;
+        Ok(image.has_shut_down(node) || !others_are_majority)
     }
 
     pub(crate) fn was_closed_cleanly(&self) -> Result<bool> {
@@ -161,7 +164,8 @@ impl StoredLog {
             return Ok(topics);
         }
 
-        // A cluster node or a Kafka broker has those with a directory, even if its metadata lacks their topic.
+        // A cluster node or a Kafka broker has the partitions that have a directory, even if its metadata lacks their
+        // topic.
         for name in &self.list_partition_dirs()? {
             if !is_wanted(&name.topic) || check_allowed_topic_name(&name.topic).is_err() {
                 continue;
