@@ -166,9 +166,10 @@ impl TransactionClient {
         // Try an abort first, because it also bumps the epoch and is safe to retry. A reloaded coordinator can
         // recognize a retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a
         // fenced producer.
-        match self.end_transaction(id, producer, TransactionResult::Aborted) {
-            Err(error) if is_rejection(&error) => {}
-            result => return result,
+        let aborted = self.end_transaction(id, producer, TransactionResult::Aborted);
+        let was_rejected = aborted.as_ref().is_err_and(is_rejection);
+        if !was_rejected {
+            return aborted;
         }
         let request =
             TxnRequest::InitProducerId { timeout, lease: Some(self.lease_period()), expected: Some(producer) };
@@ -364,8 +365,8 @@ const fn is_rejection(error: &Error) -> bool {
 
 /// Returns `true` if a commit that was sent `attempts` times and ended with `error` has certainly not taken effect.
 const fn proves_commit_failed(error: &Error, attempts: u64) -> bool {
-    // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
-    // then no longer knows that result, so its rejection proves nothing.
+    // Suppose that the first attempt commits, but its reply is lost. Another producer then acquires the transactional
+    // id, and the coordinator forgets the result. It rejects the second attempt, although the transaction is committed.
     let has_lost_id = matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
     if has_lost_id && attempts > 1 {
         return false;

@@ -26,11 +26,12 @@ type SendMarkers<'a> = &'a dyn Fn(&str, TxnMarkerEntry, Vec<TopicPartition>) -> 
 
 /// The runtime state for one partition of `__transaction_state`.
 pub(crate) struct TransactionContext {
+    /// The part that all kinds of coordinator share. Its `driver` runs the shard, and appends the shard's records.
     pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The transactions whose markers are being sent, by transactional id.
     prepared: SortedMap<String, PreparedTransaction>,
-    /// The shard's load count when the deliveries in `prepared` began. If the driver now reports a different count, the
-    /// shard has been unloaded or reloaded since, and those deliveries are outdated.
+    /// Identifies the load of the shard in which the deliveries in `prepared` began. It is `None` while the shard is
+    /// not loaded. If the driver reports another value, those deliveries are outdated.
     load_count: Option<u64>,
     /// The markers for hanging transactions: those found open in a partition at startup that no shard would end.
     pub(super) hanging_markers: Vec<Box<dyn PendingMarkers>>,
@@ -187,7 +188,8 @@ impl CoordinatorKind for TransactionContext {
         // In a cluster, a shard with uncommitted changes needs no deadline, because the commit of those changes
         // advances and schedules this context. A standalone log needs the deadline in order to poll its writes.
         let driver = &self.inner.driver;
-        if !driver.is_standalone() && driver.committed_shard().is_none() {
+        let is_loaded_and_committed = driver.committed_shard().is_some();
+        if !driver.is_standalone() && !is_loaded_and_committed {
             return None;
         }
         let prepared_markers = self.prepared.values().map(|transaction| &transaction.markers);

@@ -110,16 +110,17 @@ impl TransactionCoordinator {
             }
             let responder = self.submit(context, id, command, epoch)?;
             // A new producer of a known transactional id normally inherits its producer id, with the next epoch.
-            let may_reuse_producer_id = request.is_takeover() && new_producer_id.is_none();
+            let is_new_producer = request.is_takeover();
+            let may_reuse_producer_id = is_new_producer && new_producer_id.is_none();
             match self.runtime.complete(context, &responder).await {
                 // The shard cannot allocate producer ids, so get one and submit the request again.
                 Ok(Reply::NeedsProducerId) => {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
-                // The shard has assigned an epoch that a partition has already seen, so `__transaction_state` has lost
-                // records. With that epoch, the new producer would not fence the earlier one. Remove the transactional
-                // id and submit the request again, which gives it a new producer id.
+                // Suppose that a producer has written to a partition in epoch 7, but that `__transaction_state` has
+                // lost its records after epoch 5. The shard assigns epoch 6, which would not fence the earlier
+                // producer. Remove the transactional id and submit the request again, which gives it a new producer id.
                 Ok(Reply::Identity(producer)) if may_reuse_producer_id && self.was_epoch_used(producer) => {
                     let responder = self.submit(context, id, Command::Remove { id: id.to_owned(), producer }, epoch)?;
                     self.runtime.complete(context, &responder).await?;
@@ -215,8 +216,8 @@ impl TransactionCoordinator {
         let Some(shard) = driver.shard_mut() else { return Err(driver.unavailable_error()) };
         shard.renew_lease(self.executor.now(), id, producer)?;
         drop(guard);
-        // If the producer had missed renewals, the shard has stored for how long. It must now reset that stored time,
-        // which is work for the scheduler.
+        // When a producer misses renewals, the shard stores for how long it has been silent, so that the next
+        // coordinator continues from there. After this renewal, the scheduler must reset any such stored time.
         self.runtime.schedule_context(context);
         Ok(())
     }

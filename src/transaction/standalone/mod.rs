@@ -155,7 +155,8 @@ impl TransactionMode for StandaloneTransactions {
             // A shard that does not know the producer gives this answer, so any other answer takes precedence.
             let unknown = Resolution::Hanging(TransactionResult::Aborted);
             for (index, context) in (0..).zip(coordinator.runtime().contexts_if_topic_exists()) {
-                if context.lock().inner.driver.is_unused() {
+                let is_empty_shard = context.lock().inner.driver.is_unused();
+                if is_empty_shard {
                     continue;
                 }
                 let resolution = coordinator.resolve(index, producer, partition).await?;

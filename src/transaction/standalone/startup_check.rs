@@ -66,9 +66,11 @@ impl StartupCheck {
     /// Lists the transactions that are open in any partition as unchecked.
     ///
     /// Skips topics that were found on disk and have not been configured since (`imported`), because their directories
-    /// may still be copied back to a Kafka broker. Except in `__consumer_offsets`, also skips producer ids that this
-    /// log did not allocate, because the application ends those transactions itself. A repair of the metadata can lose
-    /// an allocation, so an id that one of the `contexts` knows counts as allocated.
+    /// may still be copied back to a Kafka broker.
+    ///
+    /// Except in `__consumer_offsets`, also skips producer ids that this log did not allocate, because the application
+    /// ends those transactions itself. An id counts as allocated if it is below the metadata's next producer id. A
+    /// repair of the metadata can lose an allocation, so an id also counts if one of the `contexts` knows it.
     pub(super) fn list_open_transactions(&self, contexts: &[Mutex<TransactionContext>]) {
         let topics = self.targets.topics.snapshot();
         let image = self.metadata.image();
@@ -108,18 +110,13 @@ impl StartupCheck {
         let Some(context) = contexts.first() else { return };
         for (name, transaction) in std::mem::take(&mut *unchecked) {
             let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.epoch };
-            let result = match known.by_id.get(&producer.id) {
-                Some(metadata) => metadata.resolve_hanging_txn(producer, &name),
-                None if known.has_all_shards => Some(TransactionResult::Aborted),
-                None => {
-                    unchecked.push((name, transaction));
-                    continue;
+            match known.verdict(producer, &name) {
+                Verdict::Tracked => {}
+                Verdict::Hanging(result) => {
+                    self.queue_marker(context, name, producer, result);
+                    runtime.schedule_context(context);
                 }
-            };
-            // Without a result, the shard will end the transaction itself.
-            if let Some(result) = result {
-                self.queue_marker(context, name, producer, result);
-                runtime.schedule_context(context);
+                Verdict::NotKnownYet => unchecked.push((name, transaction)),
             }
         }
     }
@@ -146,6 +143,16 @@ impl StartupCheck {
         let markers = LocalMarkers::new(&self.targets, marker, vec![name]);
         context.lock().hanging_markers.push(Box::new(markers));
     }
+}
+
+/// What the shards know about a transaction that is open in a partition.
+enum Verdict {
+    /// A shard tracks the transaction, and will end it.
+    Tracked,
+    /// No shard will write the marker, which must have this result.
+    Hanging(TransactionResult),
+    /// The transaction may belong to a shard whose state is not available.
+    NotKnownYet,
 }
 
 /// The committed state of the shards, by producer id.
@@ -178,6 +185,17 @@ impl KnownProducers {
             }
         }
         Self { by_id, has_all_shards }
+    }
+
+    fn verdict(&self, producer: ProducerIdentity, partition: &TopicPartition) -> Verdict {
+        match self.by_id.get(&producer.id) {
+            Some(metadata) => match metadata.resolve_hanging_txn(producer, partition) {
+                Some(result) => Verdict::Hanging(result),
+                None => Verdict::Tracked,
+            },
+            None if self.has_all_shards => Verdict::Hanging(TransactionResult::Aborted),
+            None => Verdict::NotKnownYet,
+        }
     }
 }
 

@@ -113,17 +113,13 @@ fn init_producer_id(
         return Err(Error::ConcurrentTransactions);
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
-    let bump_reason = match expected {
-        None => BumpReason::Takeover,
-        Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
-        // The producer's epoch is outdated, and the current one is in use or may belong to another producer.
-        Some(expected) if is_ongoing || !caused_last_bump(transaction, expected) => {
-            return Err(fenced_error(metadata, expected));
-        }
-        // The producer caused the last bump, but never learned the new epoch. It gets that epoch now, or a new producer
-        // id if the epoch is reserved.
-        Some(expected) if metadata.is_epoch_reserved() => BumpReason::OwnerRequest(expected.epoch),
-        Some(_) => return Ok((Vec::new(), Reply::Identity(identity(metadata)))),
+    let bump_reason = match Requester::classify(transaction, expected) {
+        Requester::New => BumpReason::Takeover,
+        Requester::Owner(producer) => BumpReason::OwnerRequest(producer.epoch),
+        // The current epoch is never given to a producer, so the owner gets a new producer id below.
+        Requester::MissedBump(producer) if metadata.is_epoch_reserved() => BumpReason::OwnerRequest(producer.epoch),
+        Requester::MissedBump(_) => return Ok((Vec::new(), Reply::Identity(identity(metadata)))),
+        Requester::Fenced(producer) => return Err(fenced_error(metadata, producer)),
     };
     if is_ongoing {
         let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
@@ -131,6 +127,34 @@ fn init_producer_id(
     }
     let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else { return Ok(NEEDS_PRODUCER_ID) };
     Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, lease, ..next }, bump_reason))
+}
+
+/// The producer that sends an `InitProducerId` request for a known transactional id.
+#[derive(Clone, Copy)]
+enum Requester {
+    /// A producer without an identity, which takes over the id.
+    New,
+    /// The producer with the current producer id and epoch.
+    Owner(ProducerIdentity),
+    /// The owner, which has not learned the current epoch. For example, its transaction in epoch 4 timed out, and the
+    /// abort bumped the epoch to 5. Nobody has used epoch 5, so the producer can have it without another bump.
+    MissedBump(ProducerIdentity),
+    /// A producer with an outdated epoch, while the current epoch is in use or may belong to another producer.
+    Fenced(ProducerIdentity),
+}
+
+impl Requester {
+    fn classify(transaction: &TransactionEntry, expected: Option<ProducerIdentity>) -> Self {
+        let Some(producer) = expected else { return Self::New };
+        let metadata = &transaction.metadata;
+        if producer == identity(metadata) {
+            Self::Owner(producer)
+        } else if metadata.state != TransactionState::Ongoing && caused_last_bump(transaction, producer) {
+            Self::MissedBump(producer)
+        } else {
+            Self::Fenced(producer)
+        }
+    }
 }
 
 /// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
@@ -206,7 +230,7 @@ fn add_partitions(
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
         return Ok((Vec::new(), Reply::Done));
     }
-    let mut next = prepare_update(metadata, now);
+    let mut next = updated_copy(metadata, now);
     if !is_ongoing {
         next.state = TransactionState::Ongoing;
         next.partitions = PartitionsByTopic::new();
@@ -277,7 +301,7 @@ fn end_txn_in_epoch(
         TransactionState::Ongoing => {
             let state = TransactionState::Prepared(outcome);
             // Transaction version 0 records that the markers have the same epoch as the transaction's records.
-            let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
+            let next = TransactionMetadata { state, version: 0, ..updated_copy(metadata, now) };
             Ok((vec![update_event(id, next, None)], Reply::Done))
         }
         TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
@@ -308,7 +332,10 @@ fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> b
     owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
 }
 
-/// Handles a request to end a transaction whose result is already decided. See [`is_end_retry`].
+/// Handles a request to end a transaction whose result is already decided.
+///
+/// For example, a producer commits in epoch 4, which bumps the epoch to 5, and the reply is lost. The retry still has
+/// epoch 4. Once the markers are written, it gets the reply that was lost: continue with epoch 5.
 fn handle_end_retry(
     id: &str,
     transaction: &TransactionEntry,
@@ -321,9 +348,9 @@ fn handle_end_retry(
         metadata.state,
         TransactionState::Prepared(TransactionResult::Aborted) | TransactionState::Complete(TransactionResult::Aborted)
     );
-    let timeout = timed_out_error(id, transaction, producer);
+    let timeout_error = timed_out_error(id, transaction, producer);
     // Only a commit fails here. A request to abort a timed-out transaction is treated like a retried abort.
-    if wants_commit && let Some(error) = timeout {
+    if wants_commit && let Some(error) = timeout_error {
         return Err(error);
     }
     if wants_commit && was_aborted {
@@ -335,7 +362,7 @@ fn handle_end_retry(
         // The reply would normally carry the current epoch, but that is the maximum, which is never given to a
         // producer. Return an error instead, so that the producer reinitializes.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
-            if let Some(error) = timeout {
+            if let Some(error) = timeout_error {
                 Err(error)
             } else if transaction.bump_reason == BumpReason::Unknown {
                 Err(Error::TransactionAborted)
@@ -368,7 +395,7 @@ fn complete(
         state: TransactionState::Complete(outcome),
         partitions: PartitionsByTopic::new(),
         version: metadata.version,
-        ..prepare_update(metadata, now)
+        ..updated_copy(metadata, now)
     };
     if let Some(next_id) = metadata.next_producer_id {
         next.producer_id = next_id;
@@ -517,10 +544,12 @@ impl TransactionCoordinatorShard {
 
     /// Returns the next batch of expired transactional ids.
     fn expired_ids(&self, now: ClockReading) -> Vec<String> {
+        // The wall clock may be wrong. Take the earliest time that may be true, so that no id expires early.
         let earliest = self.wall_bounds.map_or(now.wall, |bounds| bounds.earliest);
         // If the scan is late, judge the ids by the time at which it was due. The node may have been paused since then,
         // and could not receive keep-alives during the pause.
-        let wall = earliest - now.monotonic.since(self.next_expiry);
+        let delay = now.monotonic.since(self.next_expiry);
+        let wall = earliest - delay;
         let expired = self.transactions().filter(|(_, entry)| is_unused_for(&entry.metadata, ID_EXPIRATION, wall));
         expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
     }
@@ -528,7 +557,11 @@ impl TransactionCoordinatorShard {
     /// Postpones the timeouts and leases by the node's pauses since the previous call, in which no producer could reach
     /// the coordinator. `paused_time` is the total length of all pauses.
     pub(crate) fn exclude_pauses(&mut self, paused_time: Duration) {
-        let pause = paused_time.saturating_sub(self.paused_time.unwrap_or(paused_time));
+        let pause = match self.paused_time {
+            Some(previous_total) => paused_time.saturating_sub(previous_total),
+            // The first call only records the total from which later pauses count.
+            None => Duration::ZERO,
+        };
         self.paused_time = Some(paused_time);
         if !pause.is_zero() {
             for deadline in self.deadlines.values_mut() {
@@ -593,12 +626,13 @@ fn prepare_end(
         producer_epoch: metadata.next_epoch(),
         next_producer_id,
         started_at: Some(started_at),
-        ..prepare_update(metadata, now)
+        ..updated_copy(metadata, now)
     }
 }
 
-/// Returns a copy of `metadata` with a new update timestamp, as the base for a transition.
-fn prepare_update(metadata: &TransactionMetadata, now: ClockReading) -> TransactionMetadata {
+/// Returns the base for a transition: a copy of `metadata` with the current time and protocol version, and without a
+/// previous or next producer id.
+fn updated_copy(metadata: &TransactionMetadata, now: ClockReading) -> TransactionMetadata {
     TransactionMetadata {
         previous_producer_id: None,
         next_producer_id: None,

@@ -107,7 +107,8 @@ pub(crate) struct TransactionCoordinatorShard {
     /// The timer of each ongoing transaction that has a lease.
     pub(super) lease_timers: SortedMap<String, LeaseTimer>,
     pub(super) connections: Connections,
-    /// The total length of the node's pauses when the timers were last corrected, or `None` if they never were.
+    /// For how long this process had been paused in total at the last `exclude_pauses`, which postpones the timers by
+    /// any new pauses. `None` before the first call.
     pub(super) paused_time: Option<Duration>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
@@ -220,6 +221,9 @@ impl TransactionMetadata {
 
     /// Returns `true` if the current producer id and epoch directly follow `producer`, either by one epoch bump or
     /// because its exhausted producer id was replaced.
+    ///
+    /// For example, id 7 with epoch 5 follows id 7 with epoch 4. A new id with epoch 0 follows id 7 with epoch 32,766,
+    /// if `previous_producer_id` is 7.
     pub(super) fn is_successor_of(&self, producer: ProducerIdentity) -> bool {
         let is_next_epoch =
             self.producer_id == producer.id && i32::from(producer.epoch.0) + 1 == i32::from(self.producer_epoch.0);
