@@ -328,6 +328,7 @@ impl Sequence {
     }
 
     /// Returns `true` if `other` is ahead of this sequence, by less than half of the range after which sequences wrap.
+    /// For example, 5 precedes 6, and `i32::MAX` precedes 0.
     pub(crate) const fn precedes(self, other: Self) -> bool {
         let distance = other.minus(self.0.cast_unsigned()).0;
         0 < distance && distance < 1 << 30
@@ -534,55 +535,6 @@ impl fmt::Debug for TopicId {
     }
 }
 
-/// The random id under which a topic's records are kept in an object store. A topic gets a new one whenever its remote
-/// storage is enabled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct TierId(pub(crate) [u8; 16]);
-
-impl fmt::Display for TierId {
-    /// Formats the id as 32 hexadecimal digits, which suits file systems that ignore case.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", u128::from_be_bytes(self.0))
-    }
-}
-
-/// The part of a partition's data in the object store that is missing, corrupt, outdated or written by another log.
-///
-/// The *manifest* lists the partition's *data objects*, which hold the records. It keeps its older entries in separate
-/// *pages*. The *catalog* lists the log's topics. Faults of objects sort by offset, and before a fault of the manifest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fault {
-    /// The page or data object that covers this offset.
-    Object(Offset),
-    /// The manifest, or the catalog that leads to it.
-    Manifest,
-}
-
-/// The location of an offset relative to the bounds and segments of the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OffsetLocation {
-    pub(crate) log_start_offset: Offset,
-    pub(crate) last_stable_offset: Offset,
-    pub(crate) high_watermark: Offset,
-    pub(crate) log_end_offset: Offset,
-    /// The offset at which the log diverged, if a truncation removed the record before the requested offset. The fields
-    /// below then describe this offset instead of the requested one.
-    pub(crate) truncated_at: Option<Offset>,
-    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each of the two byte
-    /// positions can be too low by one index interval plus one batch.
-    pub(crate) lag_bytes: u64,
-    /// Total size of the segments after the one that contains the offset.
-    pub(crate) bytes_after_segment: u64,
-    /// Size of the segment that contains the offset.
-    pub(crate) segment_bytes: u64,
-    /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
-    pub(crate) segment_max_timestamp: Option<Timestamp>,
-    /// The time from which the age of that segment counts. A read-only log takes it from the modification time.
-    pub(crate) segment_append_time: Option<Timestamp>,
-    /// Timestamp of the next unread record. `OffsetLocation::find` reads no records, so its caller sets this field.
-    pub(crate) next_timestamp: Option<Timestamp>,
-}
-
 impl FromStr for TopicId {
     type Err = ParseError;
 
@@ -614,6 +566,55 @@ impl FromStr for TopicId {
 serde_as_text!(TopicId);
 
 const BASE64_URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+
+/// The random id under which a topic's records are kept in an object store. A topic gets a new one whenever its remote
+/// storage is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct TierId(pub(crate) [u8; 16]);
+
+impl fmt::Display for TierId {
+    /// Formats the id as 32 hexadecimal digits, which suits file systems that ignore case.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+/// The part of a partition's data in the object store that is missing, corrupt, outdated or written by another log.
+///
+/// The *manifest* lists the partition's *data objects*, which hold the records. It keeps its older entries in separate
+/// *pages*. The *catalog* lists the log's topics. Faults of objects sort by offset, and before a fault of the manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// The page or data object that covers this offset.
+    Object(Offset),
+    /// The manifest, or the catalog that leads to it.
+    Manifest,
+}
+
+/// The location of a reader's offset relative to the bounds and segments of a partition, for computing its lag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetLocation {
+    pub(crate) log_start_offset: Offset,
+    pub(crate) last_stable_offset: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) log_end_offset: Offset,
+    /// The offset at which the log diverged, if a truncation removed the record before the requested offset. The fields
+    /// below then describe this offset instead of the requested one.
+    pub(crate) truncated_at: Option<Offset>,
+    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each of the two byte
+    /// positions can be too low by one index interval plus one batch.
+    pub(crate) lag_bytes: u64,
+    /// Total size of the segments after the one that contains the offset.
+    pub(crate) bytes_after_segment: u64,
+    /// Size of the segment that contains the offset.
+    pub(crate) segment_bytes: u64,
+    /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
+    pub(crate) segment_max_timestamp: Option<Timestamp>,
+    /// The time from which the age of that segment counts. A read-only log takes it from the modification time.
+    pub(crate) segment_append_time: Option<Timestamp>,
+    /// Timestamp of the next unread record. `OffsetLocation::find` reads no records, so its caller sets this field.
+    pub(crate) next_timestamp: Option<Timestamp>,
+}
 
 /// The id of a node in a cluster. A standalone log is node 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -91,7 +91,7 @@ impl DirectoryStore {
         if modified.is_some() { Ok(()) } else { Err(missing_root()) }
     }
 
-    /// Returns the path of a key or a prefix. Fails if it leads through a symbolic link, and so possibly out of the store.
+    /// Returns the path of a key or a prefix. Fails at a symbolic link, which could lead out of the store.
     fn path(&self, key: &str) -> io::Result<PathBuf> {
         let mut path = self.root.clone();
         for name in key.split_terminator('/') {
@@ -104,6 +104,7 @@ impl DirectoryStore {
 
     fn read(&self, key: &str, range: Range<u64>) -> io::Result<Option<Bytes>> {
         let Some(file) = if_exists(self.storage.open_read_only(&self.path(key)?))? else {
+            // If the whole store is missing, as on a disk that is not mounted, the object may still exist.
             self.check_root()?;
             return Ok(None);
         };
@@ -186,7 +187,7 @@ impl DirectoryStore {
     fn remove_if_empty(&self, directory: &str) -> io::Result<()> {
         let Err(error) = self.storage.remove_directory(&self.root.join(directory)) else { return Ok(()) };
         match error.kind() {
-            // The last two mean a symbolic link and a mount point.
+            // `NotADirectory` means a symbolic link, and `ResourceBusy` means a mount point.
             ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ResourceBusy => {
                 Ok(())
             }
@@ -297,14 +298,19 @@ impl ObjectStore for DirectoryStore {
         // Stop only before entering a directory, even if that returns more than `KEYS_PER_LIST` keys. Otherwise, a
         // large directory would be read again for each further call.
         while let Some(child) = pending.pop() {
-            if !child.ends_with('/') {
+            let is_directory = child.ends_with('/');
+            if !is_directory {
                 if child.as_str() > after {
                     keys.push(child);
                 }
-            } else if keys.len() >= KEYS_PER_LIST {
+                continue;
+            }
+            if keys.len() >= KEYS_PER_LIST {
                 break;
-            } else if child.as_str() > after || after.starts_with(&child) {
-                // Either all keys in this directory follow `after`, or `after` is inside it.
+            }
+            // If `after` is `b/5`, the walk skips `a/`. It enters `b/`, which contains `after`, and also `c/`.
+            let may_have_later_keys = after.starts_with(&child) || child.as_str() > after;
+            if may_have_later_keys {
                 pending.extend(self.children(&child)?.into_iter().rev());
             }
         }

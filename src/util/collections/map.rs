@@ -114,6 +114,7 @@ impl<K, V> SortedMap<K, V> {
             if keep(key, value) {
                 position.index += 1;
             } else {
+                // The later entries move up, so `position` does not advance.
                 self.remove_at(position);
             }
         }
@@ -158,6 +159,7 @@ impl<K, V> SortedMap<K, V> {
         let chunk = &mut self.chunks[position.chunk];
         let entry = chunk.remove(position.index);
         self.len -= 1;
+        // The only chunk keeps its allocation, even if it is now empty.
         if is_only_chunk {
             return entry;
         }
