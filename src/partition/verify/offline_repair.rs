@@ -11,7 +11,7 @@ use super::problem::{Problem, ProblemKind};
 use super::verifier::VerifiedPartition;
 use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 use crate::error::{CloseReason, Corruption, Error, Result};
-use crate::partition::corruption::findings::FINDINGS_FILE;
+use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::findings_store::read_findings;
 use crate::partition::metadata::file_names::file_base_offset;
 use crate::partition::metadata::inventory::{Inventory, InventoryWriter};
@@ -26,6 +26,7 @@ use crate::types::Offset;
 
 /// Returns whether a repair of `partition` may discard data from the file called `name`.
 pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -> bool {
+    // A file that belongs to no segment, such as a checkpoint, always counts as affected.
     let Some(base) = file_base_offset(name) else { return true };
     let has_problem = partition.problems.iter().any(|problem| base_offset(&problem.path) == Some(base));
     let is_last_segment = partition.segments.last().is_some_and(|path| base_offset(path) == Some(base));
@@ -41,18 +42,7 @@ pub(crate) fn repair_partition(
     log: Option<LogContext>,
 ) -> Result<Vec<Range<Offset>>> {
     let path = &verified.path;
-    let policy = CorruptionPolicy::Offline;
-    let dir = match &log {
-        Some(log) => PartitionDir::open_in_log(
-            Arc::clone(storage),
-            path,
-            Arc::clone(&log.checkpoints),
-            log.kind,
-            policy,
-            log.node_id,
-        )?,
-        None => PartitionDir::open_unmanaged(Arc::clone(storage), path, policy)?,
-    };
+    let dir = open_directory(storage, path, log.as_ref())?;
     prepare_recovery(&dir, verified)?;
     drop(dir);
 
@@ -69,15 +59,7 @@ pub(crate) fn repair_partition(
         partition.inner.dir.corruption.add(&range);
     }
     verified.tier.download_missing(&partition)?;
-    let findings = partition.inner.dir.corruption.findings();
-    let mut discarded: Vec<_> = findings.ranges.into_iter().map(|range| range.offsets).collect();
-    // The lost end of the log may already be listed as a corrupt range.
-    if let Some(lost) = findings.lost_offsets
-        && discarded.iter().all(|other| other.end != lost.end)
-    {
-        discarded.push(lost);
-    }
-    discarded.retain(|offsets| !offsets.is_empty());
+    let discarded = offsets_to_discard(partition.inner.dir.corruption.findings());
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
         // Loading the indexes rebuilds them if they are missing.
@@ -91,6 +73,30 @@ pub(crate) fn repair_partition(
         clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
     }
     Ok(discarded)
+}
+
+fn open_directory(storage: &Arc<dyn Storage>, path: &Path, log: Option<&LogContext>) -> Result<PartitionDir> {
+    let storage = Arc::clone(storage);
+    let policy = CorruptionPolicy::Offline;
+    match log {
+        Some(log) => {
+            PartitionDir::open_in_log(storage, path, Arc::clone(&log.checkpoints), log.kind, policy, log.node_id)
+        }
+        None => PartitionDir::open_unmanaged(storage, path, policy),
+    }
+}
+
+/// Returns the offsets that acknowledging `findings` gives up: the corrupt ranges, and the lost end of the log.
+fn offsets_to_discard(findings: Findings) -> Vec<Range<Offset>> {
+    let mut discarded: Vec<_> = findings.ranges.into_iter().map(|range| range.offsets).collect();
+    // The lost end of the log may already be listed as a corrupt range.
+    if let Some(lost) = findings.lost_offsets
+        && discarded.iter().all(|other| other.end != lost.end)
+    {
+        discarded.push(lost);
+    }
+    discarded.retain(|offsets| !offsets.is_empty());
+    discarded
 }
 
 /// Adds the corrupt records of a replica to its findings, so that its node restores them when it starts.
@@ -138,12 +144,16 @@ fn corrupt_ranges(verified: &VerifiedPartition) -> Vec<CorruptRange> {
     ranges
 }
 
-/// If recovery has not noticed that the file of `range` is missing, its offsets now belong to the previous segment.
+/// Moves `range` to the end of the previous segment, if the file of `range` is missing and recovery has not noticed.
+///
+/// Suppose that the segments start at 0, 100 and 200, and that the second file is missing. In the opened log, the
+/// offsets 100..200 then belong to the first segment, so that is the one that the repair must rewrite.
 fn attribute_to_segment(range: CorruptRange, log: &LogSegments) -> CorruptRange {
     let Some(base) = range.segment() else { return range };
     let index = log.segment_index(base);
+    let is_sealed = log.next_base(index).is_some();
     match log.segments.get(index) {
-        Some(previous) if previous.base_offset() < base && log.next_base(index).is_some() => {
+        Some(previous) if previous.base_offset() < base && is_sealed => {
             CorruptRange { path: previous.path(), position: previous.size(), ..range }
         }
         _ => range,
@@ -199,7 +209,7 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
     let mut end = verified.summary.offsets.end;
     for entry in dir.list()? {
         if let Some(swap_base) = SegmentFileName::parse_offset(&entry.name, ".log.swap")
-            && Some(swap_base) >= last_base
+            && last_base.is_none_or(|last_base| swap_base >= last_base)
         {
             end = end.min(swap_base);
         }

@@ -155,9 +155,12 @@ impl StoredState {
         // Read the other metadata files.
         let flags = files.read_flags()?;
         files.check_user_metadata(flags.unwrap_or(PartitionFlags::UNKNOWN))?;
-        // `None` unless the inventory was written after the last reboot. Any file may then be older than that reboot.
-        let pre_reboot_end = inventory.boot_start(storage);
-        let may_have_rebooted = pre_reboot_end.is_none();
+        // An inventory from the current boot tells below which offset the segments predate that boot. Any other
+        // inventory tells nothing, so the machine may have rebooted after any of the files was written.
+        let (may_have_rebooted, pre_reboot_end) = match inventory.boot_start(storage) {
+            Some(offset) => (false, offset),
+            None => (true, Offset::MAX),
+        };
         if may_have_rebooted {
             files.check_journal()?;
         }
@@ -166,7 +169,7 @@ impl StoredState {
             files.report_if_invalid(partition_metadata::read(storage, &path.join(partition_metadata::NAME)))?;
         let epochs = files.report_if_invalid(read_epoch_cache(storage, path))?;
         let txn_checksums = match TxnIndexChecksums::read_file(storage, path) {
-            // Recovery writes the file again.
+            // A crash can explain the damage, and recovery writes the file again.
             Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => TxnIndexChecksums::default(),
             result => files.report_if_invalid(result)?,
         };
@@ -194,7 +197,7 @@ impl StoredState {
             segments: SortedMap::new(),
             merges: Vec::new(),
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
-            pre_reboot_end: if is_imported { Offset::ZERO } else { pre_reboot_end.unwrap_or(Offset::MAX) },
+            pre_reboot_end: if is_imported { Offset::ZERO } else { pre_reboot_end },
             log_start: evidence.stored_log_start(),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected: ExpectedLog::new(&evidence),
@@ -210,20 +213,9 @@ impl StoredState {
             problems: Vec::new(),
         };
 
-        // List the segments that recovery would keep. It would first complete an interrupted compaction.
-        match swap {
-            Some(_) => state.expected.has_had_gaps = true,
-            None => state.merges = find_merges(storage, path, &logs, /* has_flags */ !is_imported, &inventory)?,
-        }
-        if !state.merges.is_empty() {
-            state.expected.allow_all_gaps();
-        }
-        state.list_segments(&entries, &inventory);
-        // Recovery ends the log in the first sealed segment that has lost unsynced writes.
-        if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries(), None)? {
-            state.segments.retain(|base, _| *base <= torn);
-        }
+        state.list_kept_segments(storage, path, &entries, &logs, &inventory)?;
 
+        // Check the remaining files.
         for (base, _) in files_with_suffix(&entries, ".log.swap") {
             files.problems.extend(check_swap_file(storage, path, base)?);
         }
@@ -247,6 +239,32 @@ impl StoredState {
         self.merges.iter().find(|merge| merge.base_offset == base)
     }
 
+    /// Fills `segments` with the segments that recovery would keep, and `merges` with the interrupted compactions of a
+    /// broker that it would complete. `logs` has the base offset and the size of each `.log` file.
+    fn list_kept_segments(
+        &mut self,
+        storage: &dyn Storage,
+        path: &Path,
+        entries: &[DirEntry],
+        logs: &[(Offset, u64)],
+        inventory: &Inventory,
+    ) -> Result<()> {
+        // Recovery would first complete an interrupted swap or compaction, which can leave offset gaps.
+        match self.swap {
+            Some(_) => self.expected.has_had_gaps = true,
+            None => self.merges = find_merges(storage, path, logs, /* has_flags */ !self.is_imported, inventory)?,
+        }
+        if !self.merges.is_empty() {
+            self.expected.allow_all_gaps();
+        }
+        self.list_segments(entries, inventory);
+        // Recovery ends the log in the first sealed segment that has lost unsynced writes.
+        if let Some(torn) = find_torn_segment(storage, path, logs, &self.expected, self.epochs.entries(), None)? {
+            self.segments.retain(|base, _| *base <= torn);
+        }
+        Ok(())
+    }
+
     /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.
     fn list_segments(&mut self, entries: &[DirEntry], inventory: &Inventory) {
         let logs = files_with_suffix(entries, ".log");
@@ -265,7 +283,7 @@ impl StoredState {
         // The inventory's active segment is missing if all files start below it. If a later file exists, the missing
         // segment is not listed, because recovery attributes its loss to the segment before it.
         if let Some(base) = inventory.active_base_offset()
-            && logs.last() < Some(&(base, 0))
+            && logs.last().is_none_or(|&(last_base, _)| last_base < base)
         {
             self.expect_segment(base);
         }
@@ -356,7 +374,8 @@ impl FileChecker<'_> {
     /// offsets, so a power loss can tear one at any offset.
     fn check_snapshots(&mut self, state: &StoredState) -> Result<()> {
         for (offset, _) in files_with_suffix(self.entries, ".snapshot") {
-            if state.may_have_seen_power_loss(offset) || (!state.is_clean && offset >= state.recovery_point) {
+            let may_be_unfinished = !state.is_clean && offset >= state.recovery_point;
+            if may_be_unfinished || state.may_have_seen_power_loss(offset) {
                 continue;
             }
             let path = SegmentFileName::new(offset, ".snapshot").path_in(self.path);
@@ -388,7 +407,9 @@ fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Res
     Ok(None)
 }
 
+/// Classifies the `.log.swap` files, if there are any. Only a batch split leaves a single one after all segments.
 fn find_swap(entries: &[DirEntry], logs: &[(Offset, u64)], inventory: &Inventory) -> Option<Swap> {
+    // The highest base offset that the listing or the inventory has, or `None` if neither has a segment.
     let last_segment = logs.last().map(|(base, _)| *base).max(inventory.active_base_offset());
     match files_with_suffix(entries, ".log.swap").as_slice() {
         [] => None,

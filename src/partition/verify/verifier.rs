@@ -103,11 +103,25 @@ enum SegmentKind {
     Active,
     /// It must reach the next segment.
     Sealed,
-    /// The log has had gaps, but the stored list of segments does not confirm one here, so the segment must reach the
-    /// next one. If it does not, a whole file in between may be lost. The segment's indexes are then still checked.
-    Unrecorded,
+    /// The log has had offset gaps, but the inventory does not confirm one after this segment, so it must reach the
+    /// next segment too. If it does not, this file may still be intact, and a whole file in between may be lost. Its
+    /// indexes are therefore still checked, unlike those of a `Sealed` segment that ends early.
+    UnconfirmedGap,
     /// Compaction may have left a gap before the next segment.
     MayEndInGap,
+}
+
+impl SegmentKind {
+    /// Classifies a segment that another one follows.
+    fn of_sealed(state: &StoredState, base: Offset, status: SegmentStatus) -> Self {
+        if status == SegmentStatus::Incomplete || !state.expected.has_had_gaps {
+            Self::Sealed
+        } else if state.expected.allows_gap_after(base) {
+            Self::MayEndInGap
+        } else {
+            Self::UnconfirmedGap
+        }
+    }
 }
 
 /// One pass over the segments.
@@ -116,9 +130,9 @@ struct Scan<'a> {
     state: &'a StoredState,
     /// The offset after the last batch or reported range.
     next_offset: Offset,
-    /// The highest leader epoch of the batches scanned so far.
-    epoch: Option<LeaderEpoch>,
-    /// The offset above which batches count towards `epoch`.
+    /// The highest leader epoch of the batches scanned so far, or `None` if none of them has an epoch.
+    highest_epoch: Option<LeaderEpoch>,
+    /// The offset above which batches count towards `highest_epoch`.
     epochs_start: Offset,
     /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
     epoch_mismatch: Option<Corruption>,
@@ -148,7 +162,7 @@ impl<'a> Scan<'a> {
             verifier,
             state,
             next_offset: Offset::ZERO,
-            epoch: None,
+            highest_epoch: None,
             // Without a checkpoint, recovery derives the epochs from all batches, including deleted ones.
             epochs_start: if epochs.entries().is_empty() { Offset::ZERO } else { state.log_start },
             epoch_mismatch: None,
@@ -160,9 +174,7 @@ impl<'a> Scan<'a> {
             let next_base_offset = segments.peek().map(|(base, _)| **base);
             let kind = match next_base_offset {
                 None => SegmentKind::Active,
-                Some(_) if status == SegmentStatus::Incomplete || !state.expected.has_had_gaps => SegmentKind::Sealed,
-                Some(_) if state.expected.allows_gap_after(base) => SegmentKind::MayEndInGap,
-                Some(_) => SegmentKind::Unrecorded,
+                Some(_) => SegmentKind::of_sealed(state, base, status),
             };
             let bounds = ReadBounds {
                 next_base_offset,
@@ -183,6 +195,10 @@ impl<'a> Scan<'a> {
     }
 
     /// Checks a segment, and returns the byte position after its last valid batch.
+    ///
+    /// The file is read as a series of *regions*, each of which is a valid batch or a run of unreadable bytes. In the
+    /// active segment, the regions after the expected end of the log form the *unsynced tail*. Damage there is not
+    /// reported if recovery would take it for a torn write and cut it off.
     fn scan_segment(&mut self, segment: &ExpectedSegment<'_>, on_bytes: &mut dyn FnMut(u64)) -> Result<u64> {
         let storage = self.verifier.storage;
         let path = segment.path.as_path();
@@ -245,15 +261,21 @@ impl<'a> Scan<'a> {
         // If the segment has lost its end, the remaining index entries are not the fault of the indexes.
         let is_truncated = self.next_offset < end && matches!(segment.kind, SegmentKind::Active | SegmentKind::Sealed);
         if !is_truncated && let Some(indexes) = indexes {
-            for (extension, description) in indexes.finish(end.max(self.next_offset)) {
-                self.report_file(&SegmentFileName::new(base, &format!(".{extension}")).to_string(), &description);
-            }
+            self.report_index_problems(indexes, base, end.max(self.next_offset));
         }
         Ok(valid_bytes)
     }
 
+    /// Completes the check of the indexes of the segment that covers `base..end`, and reports the invalid ones.
+    fn report_index_problems(&mut self, indexes: IndexVerifier, base: Offset, end: Offset) {
+        for (extension, description) in indexes.finish(end) {
+            self.report_file(&SegmentFileName::new(base, &format!(".{extension}")).to_string(), &description);
+        }
+    }
+
     /// Returns whether recovery would end the log at the position of `regions`, which is in the unsynced tail.
     fn would_recovery_cut(&self, regions: &mut FileScan<'_>) -> io::Result<bool> {
+        // Recovery cuts neither a valid batch nor one in Kafka's old message format.
         if regions.peek()?.is_ok() || regions.is_legacy()? {
             return Ok(false);
         }
@@ -323,9 +345,9 @@ impl<'a> Scan<'a> {
     fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {
         self.next_offset = header.base_offset();
         if let Some(found) = header.leader_epoch()
-            && self.epoch.is_some_and(|highest| found < highest)
+            && self.highest_epoch.is_some_and(|highest| found < highest)
         {
-            let mismatch = Corruption::Epoch { found: found.0, expected: self.epoch };
+            let mismatch = Corruption::Epoch { found: found.0, expected: self.highest_epoch };
             let description = mismatch.to_string();
             self.epoch_mismatch = Some(mismatch);
             self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), description);
@@ -339,7 +361,7 @@ impl<'a> Scan<'a> {
         }
         self.next_offset = header.next_offset();
         if self.next_offset > self.epochs_start {
-            self.epoch = self.epoch.max(header.leader_epoch());
+            self.highest_epoch = self.highest_epoch.max(header.leader_epoch());
         }
         let summary = &mut self.result.summary;
         summary.batches += 1;
@@ -353,7 +375,8 @@ impl<'a> Scan<'a> {
         let offsets = if start < end { Some(start..end) } else { None };
         self.next_offset = self.next_offset.max(end);
         let problems = &mut self.result.problems;
-        // A segment's problems are consecutive, and those of this segment are at the end of the list.
+        // The problems of this segment are at the end of the list. So the segment has reached the limit of 64 if the
+        // 64th problem from the end belongs to it.
         let oldest_counted = problems.iter().rev().nth(MAX_PROBLEMS_PER_SEGMENT - 1);
         let has_reached_limit = oldest_counted.is_some_and(|problem| problem.path == path);
         if !has_reached_limit {
@@ -380,7 +403,7 @@ impl<'a> Scan<'a> {
     /// Checks the leader epoch checkpoint, the log start offset and the topic id.
     fn check_auxiliary_files(&mut self) {
         let state = self.state;
-        if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
+        if state.is_clean && self.highest_epoch.is_some() && state.epochs.latest().is_none() {
             self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
         }
         if state.log_start > self.next_offset && state.swap != Some(Swap::BatchSplit) {
