@@ -274,7 +274,7 @@ impl Partition {
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
         inner.settings.check_batch_size(header)?;
-        let mut retries = 0;
+        let mut disk_full_retries = 0;
         loop {
             let mut writer = inner.writer.lock();
             inner.health.check_open()?;
@@ -309,14 +309,14 @@ impl Partition {
                 Ok(AppendOutcome::RollNeedsSync) => inner.flusher.sync_for_roll()?,
                 Err(error) => {
                     inner.health.record_failed_write(header.size(), &error);
-                    if retries == MAX_DISK_FULL_RETRIES {
+                    if disk_full_retries == MAX_DISK_FULL_RETRIES {
                         return Err(error);
                     }
                     let has_room = self.free_space(header.size(), &error);
                     if !has_room {
                         return Err(error);
                     }
-                    retries += 1;
+                    disk_full_retries += 1;
                 }
             }
         }
@@ -324,7 +324,7 @@ impl Partition {
 
     /// Makes one attempt to append a sealed batch. The caller has checked the partition's health and role.
     ///
-    /// A failure leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log end.
+    /// A failure leaves only changes that are harmless on retry, such as an empty segment or an epoch without records.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(in crate::partition) fn append_locked(
@@ -344,8 +344,9 @@ impl Partition {
             return Ok(AppendOutcome::Duplicate(original));
         }
         // A retry from an unknown producer is ambiguous. Either its first attempt wrote nothing, or that attempt wrote
-        // the batch and the producer's state has expired since. If the retry is old enough for the second case, reject
-        // it, because it could be a duplicate.
+        // the batch and the producer's state has expired since. Suppose that the partition remembers producers for one
+        // hour. A retry after 5 minutes is then accepted, because a written batch would still be known. A retry after
+        // 90 minutes is rejected, because it could be a duplicate.
         if let Some(age) = expected.retry_age
             && age >= writer.producers.remembered_time(writer.config().producer_id_expiration)
             && let Some(producer_id) = header.producer_id()
@@ -358,9 +359,11 @@ impl Partition {
         // it does not block transactions that include other partitions.
         let start = writer.published.log_end();
         if !header.is_control() {
+            // On a replica, the caller's check of the role has already failed if corruption keeps clients out.
             if !self.is_replicated() {
                 writer.dir.check_online()?;
             }
+            // The object store may show that another copy of this log has already used these offsets.
             writer.dir.tier.check_no_conflict(start)?;
         }
         if let Some(expected) = expected.log_end

@@ -22,9 +22,10 @@ pub(crate) enum AppendCondition {
     /// The log ends at `offset`, with a batch of the same producer. The offset alone would also match if
     /// another batch of equal length had taken that batch's place.
     ///
-    /// `kept_in` is a leader epoch in which the log is known to have kept that batch, such as the epoch in which it was
-    /// acknowledged. Without it, only the producer's state identifies the batch. That state expires, and a replica that
-    /// skips deleted records never has it.
+    /// The leader normally recognizes the previous batch by the producer's state. However, that state expires, and a
+    /// replica that skips deleted records never has it. The leader then relies on `kept_in`: a leader epoch in which
+    /// the log is known to have contained the previous batch, such as the epoch in which that batch was acknowledged.
+    /// [`is_unchanged_since`] has an example. If `kept_in` is `None` too, the condition fails.
     AfterOwnBatch { offset: Offset, kept_in: Option<LeaderEpoch> },
 }
 
@@ -37,6 +38,7 @@ impl AppendCondition {
         }
     }
 
+    /// Returns the log end offset that the condition requires. A takeover requires none.
     pub(crate) const fn offset(self) -> Option<Offset> {
         match self {
             Self::Takeover => None,
@@ -53,15 +55,19 @@ impl AppendCondition {
         check: ProducerCheck<'_>,
         header: &BatchHeader,
     ) -> Result<Option<DuplicateBatch>> {
-        let Some(expected) = self.offset() else { return writer.producers.check(check, header) };
+        let expected = match self {
+            Self::Takeover => return writer.producers.check(check, header),
+            Self::At { offset, .. } | Self::AfterOwnBatch { offset, .. } => offset,
+        };
         let actual = partition.inner.published.log_end();
         let mismatch = Error::LogEndOffsetMismatch { expected, actual };
         mutants::inject!(CLUSTER_END_CHECKED_BEFORE_DUPLICATE if expected != actual, return Err(mismatch));
         mutants::inject!(CLUSTER_APPEND_WITHOUT_PREDECESSOR if expected == actual, return Ok(None));
-        // This check only compares the batch with the producer's state. If they disagree, the log does not end with the
-        // appender's previous batch.
+        // If the batch's sequence number or epoch contradicts the producer's state, the log does not end with the
+        // appender's previous batch. Report that as a failed condition.
         let Ok(original) = writer.producers.check(check, header) else { return Err(mismatch) };
         let is_met = match &original {
+            // The batch is a retry. The log has grown since, so apply the condition to the offset of the original.
             Some(original) => original.offsets.start == expected,
             None => actual == expected && self.has_predecessor(partition, writer, header),
         };
@@ -85,21 +91,29 @@ impl AppendCondition {
     }
 }
 
-/// Returns whether the record before `end` is still the one that the log had there in `epoch`, even if it has been
-/// deleted since.
-fn is_unchanged_since(partition: &Partition, writer: &Writer, epoch: LeaderEpoch, end: Offset) -> bool {
+/// Returns whether the record before `end` is still the one that the log had there in the epoch `kept_in`, even if
+/// retention has deleted it since.
+///
+/// Suppose that `end` is 100 and `kept_in` is 5. The answer depends on the epoch that the log now has for offset 99:
+///
+/// - Epoch 5: the record is unchanged, because an epoch has one leader, which writes each offset once.
+/// - Epoch 6 or later: another leader has replaced the record.
+/// - Epoch 4 or earlier, or unknown because retention has deleted it: the record is unchanged, unless the partition has
+///   lost records in epoch 6 or later.
+fn is_unchanged_since(partition: &Partition, writer: &Writer, kept_in: LeaderEpoch, end: Offset) -> bool {
     let metadata = writer.metadata();
-    let last_epoch = end.0.checked_sub(1).and_then(|last| metadata.epochs.epoch_for_offset(Offset(last)));
-    if last_epoch >= Some(epoch) {
-        // An epoch has one leader, which writes each offset once.
-        return last_epoch == Some(epoch);
+    let record_epoch = end.0.checked_sub(1).and_then(|last| metadata.epochs.epoch_for_offset(Offset(last)));
+    if let Some(record_epoch) = record_epoch
+        && record_epoch >= kept_in
+    {
+        return record_epoch == kept_in;
     }
-    // The record is from an earlier epoch, or its epoch was deleted with it. Since the log had it in `epoch`, it can
-    // have been replaced only if the partition has lost records in a later epoch.
-    let loss_epoch = match &partition.inner.role {
+    let latest_loss_epoch = match &partition.inner.role {
+        // The epoch of the latest unclean election, or of the latest loss that an operator has acknowledged.
         Some(role) => role.accepted_loss_epoch(),
         // Without replication, each epoch starts because records may have been lost.
         None => Some(metadata.epoch),
     };
-    loss_epoch <= Some(epoch)
+    let may_have_lost_record = latest_loss_epoch.is_some_and(|loss_epoch| loss_epoch > kept_in);
+    !may_have_lost_record
 }

@@ -202,7 +202,8 @@ impl Flusher {
         self.state.group_commit().sync_to(offset.0, reset_count, sync, publish, || self.writer.lock())
     }
 
-    /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile.
+    /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile. It is
+    /// worthwhile if the journal is *in demand*: it is committing already, or enough partitions wait to share a commit.
     fn try_journal_commit(&self, offset: Offset, reset_count: u64) {
         let Some(JournalHandle { journal, key, .. }) = self.state.scheduler.journal() else { return };
         let is_done = || self.state.synced_offset() >= offset || self.state.reset_count() != reset_count;
@@ -221,7 +222,8 @@ impl Flusher {
         }
     }
 
-    /// Schedules the flush again after an abandoned sync, because every sync cancels it when it begins.
+    /// Schedules the background flush again after a sync whose result was not published. Every sync cancels the
+    /// scheduled flush when it begins, so the records could otherwise stay unsynced.
     fn reschedule(&self) {
         let _writer = self.writer.lock();
         if self.needs_flush() && self.health.check_open().is_ok() {
@@ -248,7 +250,8 @@ impl Flusher {
         Err(error)
     }
 
-    /// Schedules another flush after one has failed without poisoning the partition.
+    /// Schedules another flush after one has failed without poisoning the partition. `_writer` proves that the caller
+    /// holds the writer lock.
     fn retry_later(&self, _writer: &Writer, error: &Error) {
         self.health.record_failed_write(0, error);
         if self.needs_flush() {
@@ -272,11 +275,15 @@ impl Flusher {
     }
 
     /// Returns what remains to be synced of `previous` after a truncation or reopen.
+    ///
+    /// Suppose that a flush must reach offset 100, and that the log is then truncated to 60 and grows to 120. Only the
+    /// records below 60 predate the flush, so the new target is 60.
     fn flush_target_after_log_change(&self, previous: &FlushTarget) -> FlushTarget {
         let _truncation_guard = self.writer.lock();
         let mut target = self.flush_target();
         let retained_end = self.state.group_commit().retained_since(previous.reset_count);
-        // After a reopen it is unknown which records predate the flush, so sync all of them.
+        // After a reopen it is unknown which records predate the flush, so sync all of them. The same holds if
+        // `retained_end` is `None`, which means that there were more truncations than the group commit remembers.
         let was_reopened = target.reopen_count != previous.reopen_count;
         if !was_reopened && let Some(retained_end) = retained_end {
             target.end = target.end.min(previous.end).min(Offset(retained_end));
@@ -347,8 +354,10 @@ impl Flusher {
     /// of segments synced.
     pub(crate) fn sync_sealed(&self) -> Result<usize> {
         let (synced, writer) = self.files.sync_sealed_and_lock()?;
-        if synced.reset_count() == self.state.reset_count() && synced.sealed_segment_count() > 0 {
-            // The partition may have switched to requiring syncs since the segments were sealed.
+        let was_log_reset = synced.reset_count() != self.state.reset_count();
+        if !was_log_reset && synced.sealed_segment_count() > 0 {
+            // The partition may have switched to requiring syncs since the segments were sealed. The high watermark
+            // then depends on this sync, so `on_synced` must run.
             self.state.mark_synced(synced.end(), || self.on_synced(self.state.recovery_point()));
             if synced.end() >= self.published.log_end() {
                 self.state.scheduler.cancel();
@@ -411,7 +420,7 @@ impl JournalClient for Flusher {
     }
 
     /// Makes the *stamp* durable: an empty file in the partition's directory, without which recovery ignores the
-    /// partition's entries in the journal.
+    /// partition's entries in the journal. Returns whether that has succeeded.
     fn sync_stamp(&self) -> bool {
         let Err(error) = self.dir.sync_directory() else { return true };
         let mut writer = self.writer.lock();
@@ -442,6 +451,7 @@ impl JournalClient for Flusher {
         }
     }
 
+    /// Syncs the records that are durable only in the journal. Returns `false` if that fails.
     fn sync_segment(&self) -> bool {
         let needs_sync = self.writer.lock().has_journal_only_records();
         if !needs_sync {

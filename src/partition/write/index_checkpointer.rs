@@ -5,8 +5,8 @@
 //! index checkpoint is an empty file, whose name has the offset, the sizes of the segment's files, and a checksum.
 //!
 //! This module provides all three from time to time. That takes five syncs, and up to two more after a transaction has
-//! aborted. None of them holds the writer lock. A partition that is closing shares three of the five with its shutdown,
-//! and skips the other two unless they save a long scan.
+//! aborted. None of them holds the writer lock. A partition that is closing syncs its two indexes only if that saves a
+//! long scan, and leaves the other three syncs to its shutdown.
 //!
 //! The amount of new data is measured in index intervals, because recovery can start only at an index entry.
 //!
@@ -84,6 +84,10 @@ impl IndexCheckpointState {
     }
 
     /// If the partition's turn has come since the last call, returns the growth that justifies a checkpoint.
+    ///
+    /// With a checkpoint interval of 5 s, a turn begins every 10 s and a cycle every 60 s. Each partition has a fixed
+    /// shift within the cycle. With a shift of 3 s, its turns begin when the clock shows 7 s, 17 s, 27 s and so on. The
+    /// turns at 57 s and 117 s also begin a cycle.
     pub(crate) fn take_turn(&mut self, now: MonotonicTime, checkpoint_interval: Duration) -> Option<Growth> {
         let turn = checkpoint_interval.max(MIN_CHECKPOINT_INTERVAL).saturating_mul(INTERVALS_PER_TURN);
         let cycle = turn.saturating_mul(TURNS_PER_CYCLE);
@@ -140,7 +144,7 @@ impl IndexCheckpointer<'_> {
         }
     }
 
-    /// Returns the result of [`Self::store`], or `None` if the active segment has grown by less than `growth`.
+    /// Stores a checkpoint and returns its offset, or `None` if the active segment has grown by less than `growth`.
     fn store_if_grown(&self, growth: Growth, occasion: Occasion) -> Result<Option<Offset>> {
         if !self.has_grown(growth)? {
             return Ok(None);
@@ -206,23 +210,27 @@ impl IndexCheckpointer<'_> {
         drop(writer);
 
         let Some(checkpoint) = segment.index_checkpoint(previous.as_ref(), end, log_bytes)? else { return Ok(end) };
-        // A replay from the snapshot does not see the earlier aborts, so only this checksum reveals their loss.
+        // Record the checksum of the transaction index up to `end`. Recovery replays only the batches after the
+        // snapshot, so without the checksum it would not notice that the index has lost an earlier abort.
         txn_checksums.lock().record_below(dir, &segment, end)?;
-        if occasion == Occasion::Closing {
-            if self.has_grown(Growth::Medium)? {
-                segment.sync_sparse_indexes()?;
+        match occasion {
+            Occasion::Closing => {
+                if self.has_grown(Growth::Medium)? {
+                    segment.sync_sparse_indexes()?;
+                }
+                self.add(checkpoint)?;
             }
-            self.add(checkpoint)?;
-            return Ok(end);
+            Occasion::Running => {
+                segment.sync_sparse_indexes()?;
+                if !has_snapshot {
+                    snapshot_files::write_synced(dir, end, &producers)?;
+                    inner.writer.lock().producers.snapshot_files().add_synced(end);
+                }
+                self.add(checkpoint)?;
+                dir.sync_directory()?;
+                self.prune()?;
+            }
         }
-        segment.sync_sparse_indexes()?;
-        if !has_snapshot {
-            snapshot_files::write_synced(dir, end, &producers)?;
-            inner.writer.lock().producers.snapshot_files().add_synced(end);
-        }
-        self.add(checkpoint)?;
-        dir.sync_directory()?;
-        self.prune()?;
         Ok(end)
     }
 

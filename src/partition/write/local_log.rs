@@ -177,11 +177,17 @@ impl LocalLog {
         // The wall clock is only needed if the segment's first batch has no timestamp.
         let needs_wall_clock = max_age.is_some() && self.files.active.first_timestamp().is_none();
         let now = if needs_wall_clock { self.clock.wall() } else { Timestamp::default() };
-        // A failed append may have left an empty segment that starts after this batch, or below the log end offset.
+        self.is_active_misplaced(base) || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
+    }
+
+    /// Returns whether the base offset of the active segment is wrong for a batch that starts at `base`. A failed
+    /// append can leave such a segment, which is then empty.
+    #[inline]
+    fn is_active_misplaced(&self, base: Offset) -> bool {
         let active = &self.files.active;
-        let is_misplaced = active.base_offset() > base
-            || (active.size() == 0 && active.base_offset() < base.min(self.published.log_end()));
-        is_misplaced || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
+        let starts_after_batch = active.base_offset() > base;
+        let starts_too_early = || active.base_offset() < base.min(self.published.log_end());
+        starts_after_batch || (active.size() == 0 && starts_too_early())
     }
 
     /// Starts and publishes a new active segment. The previous one must have been sealed, or deleted if it was empty.
@@ -280,13 +286,15 @@ impl LocalLog {
     }
 
     /// Extends the zero-filled preallocation of the active segment if less than half of it remains. Its size grows
-    /// with the data appended, so that partitions with little traffic take little space.
+    /// with the data appended, so that partitions with little traffic take little space. After 40 KiB of appends, for
+    /// example, it is extended to 40 KiB, plus the rest of the last block, once less than 20 KiB remain.
     pub(crate) fn preallocate(&mut self) -> Result<()> {
         let size = self.files.active.size();
         let wanted = self.appended_bytes.min(MAX_PREALLOCATION_BYTES);
         let bytes = (size + wanted).next_multiple_of(BLOCK_BYTES) - size;
         // Preallocation is only an optimization. A full disk must not fail the sync of existing records.
-        let result = self.files.active.preallocate(wanted / 2, bytes);
+        let min_remaining = wanted / 2;
+        let result = self.files.active.preallocate(min_remaining, bytes);
         if let Err(error @ Error::Poisoned { .. }) = result {
             return Err(self.health.poison(error));
         }
@@ -311,11 +319,13 @@ impl LocalLog {
     }
 
     /// Preallocates for a small append of `bytes` bytes that the journal is likely to make durable. The page cache then
-    /// grows by one large folio instead of many small ones, which saves more than the zeros cost. A small segment gets
-    /// no zeros, which keeps them proportional to the data.
+    /// grows by one large allocation (a *folio*) instead of many small ones, which saves more than the zeros cost. A
+    /// small segment gets no zeros, which keeps them proportional to the data.
     pub(crate) fn preallocate_journaled(&mut self, bytes: u64) {
         let size = self.files.active.size();
-        if size < 2 * JOURNALED_PREALLOCATION_BYTES || bytes > JOURNALED_PREALLOCATION_BYTES / 4 {
+        let is_small_segment = size < 2 * JOURNALED_PREALLOCATION_BYTES;
+        let is_large_append = bytes > JOURNALED_PREALLOCATION_BYTES / 4;
+        if is_small_segment || is_large_append {
             return;
         }
         let end = (size + bytes).next_multiple_of(JOURNALED_PREALLOCATION_BYTES);
@@ -449,9 +459,11 @@ impl LocalLog {
             self.rename_count += 1;
             let base = segment.base_offset();
             trace::debug!(self.dir, "deleting segment at offset {base}");
-            // Also remove the files in which recovery saved the bytes that it cut from this segment. The files of
-            // segments that recovery set aside go too, and are recognized by a base offset below the whole log.
-            self.files.saved_tails.expire(&self.dir, |other| other == base || Some(other) < first_base);
+            // A *saved tail* is a file with bytes that recovery has cut from the segment at some base offset.
+            // Remove the saved tails of this segment. Also remove those below the whole log, which come from segments
+            // that recovery has set aside.
+            let is_below_log = |tail_base: Offset| first_base.is_some_and(|first_base| tail_base < first_base);
+            self.files.saved_tails.expire(&self.dir, |tail_base| tail_base == base || is_below_log(tail_base));
             if let Err(error) = segment.mark_deleted(self.rename_count, deletion) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {
@@ -475,12 +487,14 @@ impl LocalLog {
             Ok(Some(batch)) => {
                 let base = batch.header.base_offset();
                 if base < offset && batch.header.last_offset() == offset {
-                    // An index entry can lead straight to a batch's last offset. The later steps search for its base
-                    // offset, so they start at an earlier entry and may find corruption that this search has skipped.
+                    // Suppose that `offset` is 29, the last offset of the batch 20..30. An index entry for 29 leads
+                    // straight to that batch. The truncation later searches for 20, which starts at an earlier entry,
+                    // and may meet corruption that this search has skipped. So repeat the search with 20 now.
                     return self.truncation_point(view, base);
                 }
                 segment.truncation_point_at(batch.position, base.min(offset))
             }
+            // No batch of the segment reaches `offset`, so all of them remain.
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
             // Cutting at the start of the unreadable range would also remove records below `offset`. Only a replica can
             // fetch those again, so any other partition fails instead.
@@ -489,6 +503,7 @@ impl LocalLog {
             {
                 Err(error)
             }
+            // Cut where the corruption starts, but not below both `offset` and the local log start offset.
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.local_log_start.min(offset);
@@ -534,6 +549,7 @@ impl LocalLog {
         let base = next.base_offset();
         let mut previous = std::mem::replace(&mut self.files.active, next);
         let mut segments = self.published.view().segments.clone();
+        // If the replaced batch was the first of its segment, nothing of that segment remains.
         let keeps_previous = previous.base_offset() < base;
         if keeps_previous {
             previous.hide_from(base, bounds)?;
@@ -608,8 +624,11 @@ impl LocalLog {
 
     /// Replaces `old`, which must be consecutive in the view, with `new`. See [`segment_swap`] for the steps.
     pub(crate) fn swap_segments(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
-        // If `old` is empty, the new segments go before all others.
-        let index = old.first().map_or(Some(0), |first| self.published.view().segments.index_of(first));
+        let index = match old.first() {
+            Some(first) => self.published.view().segments.index_of(first),
+            // The new segments replace nothing, and go before all others.
+            None => Some(0),
+        };
         let index = index.ok_or(Error::Internal { reason: "the segments to replace are not in the log" })?;
         segment_swap::remove_stale_files(&self.dir, new)?;
         if let Err(error) = segment_swap::commit(&self.dir, new) {

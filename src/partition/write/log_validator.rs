@@ -2,6 +2,9 @@
 //!
 //! This runs the checks of a local append, and also checks the properties that a `BatchBuilder` guarantees by
 //! construction. The batch's base offset and leader epoch are ignored, because the append overwrites them.
+//!
+//! A small batch can decompress to a large one. A validation that uses a codec therefore runs in a *slot* of
+//! [`DecompressionSlots`], which bounds the memory of all concurrent validations.
 
 use bytes::Bytes;
 

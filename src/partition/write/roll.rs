@@ -3,7 +3,10 @@
 //! If the partition requires syncs, a crash must not leave a segment after one that has lost its tail. The thread that
 //! starts a roll therefore syncs the active segment, outside the lock, before the next `.log` file may exist.
 //!
-//! Appends on other threads do not wait for that sync. They write to a *pending* segment, `<base>.log.pending`, which
+//! The writer's `roll_state` tracks such a roll. It is *idle* until the roll begins, *waiting* until the sync has
+//! completed, and *synced* until the roll finishes. The active segment accepts batches only while the state is idle.
+//!
+//! Appends on other threads do not wait for the sync. They write to a *pending* segment, `<base>.log.pending`, which
 //! is *installed* (renamed to `.log`) once the earlier segments are synced. None of its records counts as synced until
 //! the rename is durable. Recovery keeps a pending segment only if the log reaches its base offset. Only the active
 //! segment can be pending, and it is installed before any segment is truncated, replaced or deleted.
@@ -89,16 +92,18 @@ impl<'w> Roll<'w> {
 
     /// Gives the active segment its final length, and requests a sync if it needs one.
     fn begin(&mut self) -> Result<()> {
-        // A power loss can undo an unsynced trim and bring the preallocated zeros back. Recovery would not remove them
-        // if all records of the sealed segment were synced, because it skips such a segment. In that case the trim
-        // needs a sync of its own.
+        // Trimming removes the zeros that were preallocated after the last batch. A power loss can undo an unsynced
+        // trim and bring the zeros back. If the segment has unsynced records, recovery scans it and removes the zeros
+        // again. If all its records are synced, recovery skips it, so the trim needs a sync of its own.
         let was_trimmed = self.writer.log.active_mut().trim_preallocation()?;
-        let must_sync_trim = was_trimmed && self.writer.journal.tail_bytes(self.writer.log.active()) == 0;
+        let are_records_synced = || self.writer.journal.tail_bytes(self.writer.log.active()) == 0;
+        let must_sync_trim = was_trimmed && are_records_synced();
         if must_sync_trim || self.requires_sync() {
             self.writer.roll_state.request_sync();
             return Ok(());
         }
-        // Without a sync, recovery must know that a crash can damage sealed segments too.
+        // Without a sync, recovery must know that a crash can damage sealed segments too. If the disk is too full to
+        // store that flag, sync after all.
         let flags = PartitionFlags { has_unsynced_rolls: true, ..self.writer.metadata.flags() };
         let is_recorded = skip_if_disk_full(self.writer.metadata.update_flags(flags))?;
         if !is_recorded {
@@ -112,14 +117,16 @@ impl<'w> Roll<'w> {
         let writer = &*self.writer;
         // A replica must sync if its log can have offset gaps. Otherwise recovery would mistake the lost tail of a
         // sealed segment for a gap left by compaction, and the replica would rejoin the ISR without those records.
-        let could_hide_loss = writer.settings.is_replicated() && !writer.published.view().contiguous;
+        let may_have_gaps = || !writer.published.view().contiguous;
+        let could_hide_loss = writer.settings.is_replicated() && may_have_gaps();
         writer.settings.requires_sync()
             || could_hide_loss
             || writer.has_journal_only_records()
             || writer.has_pending_segment()
     }
 
-    /// Seals the active segment and starts the new one, which is durable after the next sync.
+    /// Seals the active segment and starts the new one, which is durable after the next sync. An empty active segment
+    /// is kept if it has the right base offset, and is replaced otherwise.
     pub(super) fn finish(self) -> Result<()> {
         let Self { writer, base } = self;
         let is_synced = writer.roll_state.is_synced();

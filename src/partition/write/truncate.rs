@@ -1,4 +1,4 @@
-//! Removes records from the end of the log, or restarts it at another offset.
+//! Removes records from the end of the log, or *restarts* it: replaces it with an empty log at another offset.
 
 use std::sync::Arc;
 
@@ -185,11 +185,14 @@ pub(crate) struct Truncation<'w> {
 }
 
 /// What happens to the log start offset if the first removed batch starts below it.
+///
+/// The examples are for a log that starts at offset 25, inside the batch 20..30.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LogStart {
-    /// It moves back no further than to the requested offset.
+    /// It moves back no further than to the requested offset. Truncating at 27 leaves an empty log at 25, and
+    /// truncating at 22 leaves one at 22.
     Keep,
-    /// It moves back to the start of that batch.
+    /// It moves back to the start of that batch. Truncating at 27 or at 22 leaves an empty log at 20.
     MoveBack,
 }
 
@@ -221,20 +224,23 @@ impl<'w> Truncation<'w> {
     /// Removes the batch that contains `offset` and all later ones.
     fn remove_batches(mut self, offset: Offset, mode: TruncateMode, log_start: LogStart) -> Result<()> {
         let end = self.writer.published.log_end();
-        let mut new_end = self.writer.log.truncation_point(&self.view, offset)?;
-        // The first removed batch starts below the local log start offset, and that offset must not move back with it.
-        // No local record would remain, so restart the log empty instead of cutting it.
-        if new_end < self.view.local_log_start && log_start == LogStart::Keep {
-            new_end = new_end.max(self.view.local_log_start.min(offset));
-            self.check_allowed(new_end, mode)?;
+        let batch_boundary = self.writer.log.truncation_point(&self.view, offset)?;
+        let new_end = if batch_boundary < self.view.local_log_start && log_start == LogStart::Keep {
+            // Cutting at the boundary would move the log start offset back with it. No local record would remain
+            // anyway, so restart the log empty instead.
+            let kept_start = self.view.local_log_start.min(offset);
+            let local_end = batch_boundary.max(kept_start);
+            self.check_allowed(local_end, mode)?;
             // A restart forgets the leader epochs and producers of the records that are only in the object store, so
             // the empty log must start before those records too.
-            new_end = new_end.min(self.view.log_start());
-            self.restart(new_end, ProducerState::default()).map_err(|error| self.writer.health.poison(error))?;
+            let start = local_end.min(self.view.log_start());
+            self.restart(start, ProducerState::default()).map_err(|error| self.writer.health.poison(error))?;
+            start
         } else {
-            self.check_allowed(new_end, mode)?;
-            self.truncate(new_end, None).map_err(|error| self.writer.health.poison(error))?;
-        }
+            self.check_allowed(batch_boundary, mode)?;
+            self.truncate(batch_boundary, None).map_err(|error| self.writer.health.poison(error))?;
+            batch_boundary
+        };
         trace::info!(self.writer.dir, "truncated log from offset {end} to {new_end}");
         Ok(())
     }
@@ -294,16 +300,15 @@ impl<'w> Truncation<'w> {
         };
         let epochs = writer.metadata.epochs_after_truncation(new_end);
         writer.metadata.persist_highest_epoch(&epochs)?;
-        let mut recovery_point = writer.flush.recovery_point().min(unchanged_end);
-        if !view.contiguous && recovery_point > view.local_log_start {
-            // If the recovery point were inside an offset gap, recovery would mistake the gap for a corrupt base
-            // offset. Move the recovery point back to the end of a batch.
-            recovery_point = writer.log.truncation_point(view, recovery_point)?;
-        }
+
+        // Step 1: lower the recovery point, and the other stored offsets that could be above the new end.
+        let recovery_point = lowered_recovery_point(writer, view, unchanged_end)?;
         writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, recovery_point)?;
         writer.metadata.truncate_cleaner_checkpoint(view, unchanged_end)?;
         writer.flush.truncate(new_end);
         writer.retract_from(new_end)?;
+
+        // Step 2: lower the published offsets, and the checkpoints of the high watermark and the log start offset.
         writer.high_watermark.lower_requested(new_end);
         writer.producers.truncate(writer.metadata.flags(), boundary)?;
         writer.published.lower_all(boundary);
@@ -313,6 +318,8 @@ impl<'w> Truncation<'w> {
         }
         // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
         writer.dir.checkpoints.write(CheckpointKind::LogStart, view.local_log_start.min(new_end))?;
+
+        // Steps 3 and 4: remove the batches.
         let mut segments = writer.log.truncate(view, new_end, boundary, &bounds)?;
         if let Some(split) = split {
             writer.published.update_view(|view| view.segments = segments);
@@ -324,6 +331,8 @@ impl<'w> Truncation<'w> {
             segments = writer.log.replace_last_batch(split.segment, new_end, &bounds)?;
             writer.producers.truncate(writer.metadata.flags(), new_end)?;
         }
+
+        // Step 5: forget what described the removed records, and publish the view.
         writer.producers.remove_snapshots_above(new_end)?;
         forget_corruption_from(&writer.dir, new_end)?;
         writer.metadata.set_truncated_epochs(epochs)?;
@@ -432,6 +441,18 @@ impl<'w> Truncation<'w> {
         writer.record_segments();
         Ok(())
     }
+}
+
+/// Returns the recovery point for a log whose batches below `unchanged_end` survive a truncation.
+fn lowered_recovery_point(writer: &Writer, view: &LogSegments, unchanged_end: Offset) -> Result<Offset> {
+    let recovery_point = writer.flush.recovery_point().min(unchanged_end);
+    let may_be_in_gap = !view.contiguous && recovery_point > view.local_log_start;
+    if !may_be_in_gap {
+        return Ok(recovery_point);
+    }
+    // If the recovery point were inside an offset gap, recovery would mistake the gap for a corrupt base offset. Move
+    // the recovery point back to the end of a batch.
+    writer.log.truncation_point(view, recovery_point)
 }
 
 /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.

@@ -63,7 +63,7 @@ pub(crate) struct Writer {
     pub(super) journal: JournalState,
     pub(super) roll_state: RollState,
     quota: Option<QuotaShare>,
-    /// The number of truncations and reopens.
+    /// The number of *rewinds*: truncations and reopens.
     rewind_count: u64,
     /// The value of `rewind_count` at the last append.
     rewind_count_at_append: u64,
@@ -168,26 +168,29 @@ impl Writer {
         }
         let was_sync_required = self.settings.requires_sync();
         let compacts = config.cleanup_policy.compacts();
-        let requires_sync = self.settings.would_require_sync(config.durability);
-        let enables_sync = !was_sync_required && requires_sync;
-        // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
+        let will_require_sync = self.settings.would_require_sync(config.durability);
+        let enables_sync = !was_sync_required && will_require_sync;
+        // If syncs were required already, this shows that the flush after an earlier change has not succeeded.
         let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
-        let needs_flush = requires_sync && (enables_sync || has_visible_unsynced);
+        let needs_flush = enables_sync || (will_require_sync && has_visible_unsynced);
         let outcome = if needs_flush {
             self.health.check_open().map(|()| ConfigOutcome::NeedsFlush)
         } else {
             Ok(ConfigOutcome::Applied)
         };
         if outcome.is_err() {
+            // A poisoned partition cannot sync records that are already visible, so it keeps its old durability.
             config.durability = self.config.durability;
         }
         self.log.set_config(&config);
         self.settings.set(&config);
         self.config = config;
         if compacts && self.published.view().contiguous {
+            // Compaction creates offset gaps, so readers must expect them from now on.
             self.published.update_view(|view| view.contiguous = false);
         }
         if was_sync_required && !self.settings.requires_sync() {
+            // The records that were waiting for a sync count as durable under the new setting.
             self.flush.scheduler.cancel();
             self.high_watermark.mark_durable(self.published.log_end());
         }
@@ -242,11 +245,13 @@ impl Writer {
     pub(crate) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         let role = self.role.as_ref().ok_or(Error::Internal { reason: "only a replicated partition has a role" })?;
         let start = self.metadata.begin_leadership(epoch)?;
-        if role.leadership().is_none() {
-            // Drop any verification guards that were set on this follower, because replicated transaction markers do
-            // not clear them.
+        let was_follower = role.leadership().is_none();
+        if was_follower {
+            // Drop any verification guards (KIP-890) that were set on this follower, because replicated transaction
+            // markers do not clear them.
             self.producers.clear_verification_guards();
         }
+        // Tell tiered storage how far earlier leaders can have uploaded.
         self.dir.tier.set_inherited_end(self.published.log_end());
         role.become_leader(epoch);
         Ok(start)
@@ -275,7 +280,8 @@ impl Writer {
     }
 
     /// Returns the current leadership, or `None` if the partition is not replicated. Fails if a replica is a follower,
-    /// rejects clients until it is repaired, or leads in an epoch other than `expected`.
+    /// rejects clients until it is repaired, or leads in an epoch other than `expected`. Also fails in a read replica,
+    /// and while the partition waits to download its lost end from the object store.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         self.dir.check_tier_writable(self.published.log_end())?;
@@ -326,7 +332,8 @@ impl Writer {
                 quota.try_add(bytes.len() as u64).map_err(|error| Error::io("append to", &self.dir.path, error))?;
             }
         }
-        // The quota already counts the batches, so it must be corrected if they are not written.
+        // An abort marker gets its entry in the transaction index before it is written. The quota already counts the
+        // batches, so it must be corrected if this step or the write fails.
         let aborted = match self.producers.index_abort(self.log.active_mut(), bytes, headers) {
             Ok(aborted) => aborted,
             Err(error) => {
@@ -352,9 +359,12 @@ impl Writer {
         Ok(())
     }
 
+    /// Records the time of an append that ends at `end`, from which the age of its records is derived.
     #[inline]
     fn record_append_time(&mut self, end: Offset) {
-        if self.active_size() > 0 && self.rewind_count_at_append == self.rewind_count {
+        let is_first_in_segment = self.active_size() == 0;
+        let is_first_after_rewind = self.rewind_count_at_append != self.rewind_count;
+        if !is_first_in_segment && !is_first_after_rewind {
             self.append_times.record_append();
         } else {
             self.rewind_count_at_append = self.rewind_count;
@@ -367,7 +377,9 @@ impl Writer {
     pub(crate) fn publish_log_end(&self, end: Offset) {
         debug_invariant!(end > self.published.log_end(), "an append advances the log end offset");
         let transactional = self.high_watermark.has_transactions();
-        if !transactional && !self.settings.requires_sync() && !self.high_watermark.is_manual() {
+        let is_visible_at_once = !transactional && !self.settings.requires_sync() && !self.high_watermark.is_manual();
+        if is_visible_at_once {
+            // The log end offset, the high watermark and the last stable offset advance together.
             self.published.advance_all(end);
             self.check_append_invariants();
             return;
@@ -378,16 +390,18 @@ impl Writer {
         if !requires_sync {
             self.high_watermark.mark_durable(end);
         }
-        // Read the setting again, because an ISR change can switch it concurrently. Either `set_sole_replica` sees this
-        // append, or this append sees the new setting.
+        // Read the setting again. If the ISR shrinks to this replica, another thread may start to require syncs at any
+        // moment (`set_sole_replica`). Either that thread sees this append and requests a flush, or this append sees
+        // the new setting and schedules one.
         if self.settings.requires_sync() {
             self.flush.scheduler.schedule();
         }
         self.check_append_invariants();
     }
 
-    /// Lets batches use the disk reserve only as far as that ends an open transaction. Other markers free nothing, and
-    /// a producer that keeps aborting its failed sends would exhaust the reserve with them.
+    /// Returns whether batches that end with a marker may use the disk reserve. They may only if that marker is the
+    /// first of them to end an open transaction. Other markers free nothing, and a producer that keeps aborting its
+    /// failed sends would exhaust the reserve with them.
     fn space_for_marker(&self, headers: &[BatchHeader]) -> DiskSpace {
         match self.producers.until_transaction_end(headers) {
             Some(needed) if needed.len() == headers.len() => DiskSpace::Reserved,
@@ -646,17 +660,10 @@ impl Writer {
         self.metadata.flush_flags()?;
         let view = self.published.view();
         let first_kept = if count > 0 { view.segments.get(count).map(|segment| segment.base_offset()) } else { None };
-        let mut snapshot = None;
-        if let Some(offset) = first_kept
-            && self.metadata.flags().has_producers
-        {
-            if self.producers.has_snapshot(offset) {
-                snapshot = Some(offset);
-            } else {
-                // The rebuilt snapshot is synced here, so the caller need not sync it.
-                self.producers.ensure_durable_snapshot(offset)?;
-            }
-        }
+        let snapshot = match first_kept {
+            Some(base) => self.prepare_first_snapshot(base)?,
+            None => None,
+        };
         let start = match first_kept {
             Some(base) => base.max(start),
             None => start,
@@ -664,6 +671,20 @@ impl Writer {
         let needs_directory_sync =
             self.log.unsynced_directory_version().is_some() && start >= self.flush.synced_offset();
         Ok(PendingDeletion { count, start, snapshot, needs_directory_sync })
+    }
+
+    /// Ensures that a producer snapshot exists at `base`, where the first segment is about to start, if the partition
+    /// has producers. Returns the offset of a snapshot that the caller must still sync.
+    fn prepare_first_snapshot(&mut self, base: Offset) -> Result<Option<Offset>> {
+        if !self.metadata.flags().has_producers {
+            return Ok(None);
+        }
+        if self.producers.has_snapshot(base) {
+            return Ok(Some(base));
+        }
+        // This rebuilds the snapshot, and syncs it too.
+        self.producers.ensure_durable_snapshot(base)?;
+        Ok(None)
     }
 
     /// Publishes a deletion whose log start offset has been checkpointed, and renames the segments' files.
@@ -783,7 +804,7 @@ impl Writer {
         }
     }
 
-    /// Returns the offset from which a hold keeps tombstones.
+    /// Returns the offset from which a hold keeps tombstones. Until the groups' positions are known, it keeps all.
     pub(crate) fn first_held_offset(&self) -> Offset {
         if self.config.retention.held_groups.is_empty() {
             return Offset::MAX;
@@ -865,10 +886,7 @@ impl Writer {
             // The journal's entries are still needed if a concurrent sync has failed.
             self.health.check_open()?;
             self.journal.mark_synced(end);
-            let are_epochs_provisional = self.dir.epoch_checkpoint.is_outdated() && self.dir.is_offline();
-            if !are_epochs_provisional {
-                skip_if_disk_full(self.dir.epoch_checkpoint.write_final(self.metadata().epochs.entries()))?;
-            }
+            self.write_final_epochs()?;
         }
         let has_new_snapshots = !self.producers.unsynced_snapshots().is_empty();
         self.producers.sync_snapshots()?;
@@ -877,16 +895,26 @@ impl Writer {
             // This syncs the directory too.
             return self.journal.remove_stamp(&self.dir);
         }
-        // A segment's name must be durable before the recovery point passes its records, and already is if they count
-        // as synced. All other names need only precede the clean-shutdown file, so an unmanaged partition leaves them
-        // to the directory sync of its checkpoints.
         let needs_directory_sync = if self.dir.kind == PartitionKind::Unmanaged {
+            // An unmanaged partition syncs this directory anyway when it writes its checkpoints, which is early enough
+            // for most files. Only a segment's name must be durable sooner, before the recovery point passes its
+            // records. If those records already count as synced, the name is durable too.
             !are_records_synced && !is_directory_synced
         } else {
             has_changed || has_new_snapshots
         };
         if needs_directory_sync {
             self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the leader epoch checkpoint for a shutdown, unless the epochs are provisional or the disk is full. If the
+    /// checkpoint stays outdated, the shutdown is recorded as unclean, and the next open determines the epochs again.
+    fn write_final_epochs(&self) -> Result<()> {
+        let are_epochs_provisional = self.dir.epoch_checkpoint.is_outdated() && self.dir.is_offline();
+        if !are_epochs_provisional {
+            skip_if_disk_full(self.dir.epoch_checkpoint.write_final(self.metadata().epochs.entries()))?;
         }
         Ok(())
     }
@@ -981,10 +1009,12 @@ impl Writer {
         if self.dir.tier.id() == previous {
             return Ok(());
         }
+        // Stop waiting for the download of missing records from the previous tier.
         self.dir.corruption.with_state(|state| state.is_incomplete = false);
         self.fit_tier_to_log()
     }
 
+    /// Durably adjusts the offsets of tiered storage to the local log, so that new records do not count as uploaded.
     pub(super) fn fit_tier_to_log(&mut self) -> Result<()> {
         let local_start = self.published.view().local_log_start;
         let result = fit_tier_to_log(&self.dir, local_start, self.published.log_end());
