@@ -1,5 +1,8 @@
 //! Flushes a producer's open batches across partitions: on linger expiry, to reclaim memory, and on close.
 //!
+//! A batch is *open* while it takes records, and *in flight* from its flush until it has a result. To *reclaim* memory
+//! is to flush open batches early, so that their buffers return to the pool.
+//!
 //! The accumulator is a [`ScheduledTask`]. The scheduler runs it to append batches whose linger time has expired.
 //! Closing the log also goes through that trait: `finish_commits` ends the producer's transaction, `drain` waits for
 //! the remaining batches in a cluster, and `close` flushes what is left and fails what other nodes have yet to
@@ -261,7 +264,8 @@ impl RecordAccumulator {
         }
     }
 
-    /// Waits for `completion`, which comes from [`Self::send_all`]. Fails if a [`CloseTimer`] expires first.
+    /// Waits for `completion`, which comes from [`Self::send_all`]. Fails if the [`CloseTimer`], which limits how long
+    /// a close waits for other nodes, expires while records are still unacknowledged.
     pub(super) async fn wait_while_closing(&self, completion: impl Future<Output = ()> + Send) -> Result<()> {
         let completed = async {
             completion.await;
@@ -279,8 +283,8 @@ impl RecordAccumulator {
         race(completed, expired).await
     }
 
-    /// Waits until a close should stop waiting for a transaction to end. An outage of any topic counts, because the
-    /// coordinator may be waiting to write the previous transaction's markers to it.
+    /// Completes when a close should give up on the end of a transaction. The timer watches all topics for an outage,
+    /// because the coordinator may be waiting to write the previous transaction's markers to any of them.
     async fn transaction_wait_expired(&self) {
         let topics = self.context.node.local_topics().snapshot();
         let names: Vec<_> = topics.values().map(|topic| &*topic.name).collect();
@@ -361,6 +365,7 @@ impl ScheduledTask for RecordAccumulator {
     fn run(&self, now: ClockReading) {
         match self.context.mode {
             SendMode::Standalone => {
+                // First append what needs no wait for a lock. `flush_expired` then waits for the remaining partitions.
                 if !self.context.is_async() {
                     self.append_uncontended(now.monotonic, PartitionQueue::log_failure);
                 }
@@ -383,9 +388,11 @@ impl ScheduledTask for RecordAccumulator {
             txn_manager.record_failure(&closed);
             txn_manager.end();
             self.abort_batches();
-            // The first future is ready if no abort is needed, or once the producer's own abort has succeeded.
+            // Ask the coordinator to abort, but stop as soon as it is known to have no open transaction. That is the
+            // case at once if the transaction has written nothing, or once the producer's own abort has succeeded.
             let abort = txn_manager.abort_abandoned(&self.context.node, txn_manager.producer());
-            race(race(txn_manager.unregistered(), abort), self.transaction_wait_expired()).await;
+            let transaction_ended = race(txn_manager.unregistered(), abort);
+            race(transaction_ended, self.transaction_wait_expired()).await;
         })
     }
 

@@ -119,11 +119,14 @@ impl AsyncProducer {
         }
     }
 
+    /// Adds `record` to a batch without blocking. If memory is exhausted, waits asynchronously for a reservation, and
+    /// tries again with it. After the deadline, one more attempt is made, without a reservation.
     async fn send_with_known_metadata(&self, topic: &str, record: &Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
         let mut policy = context.config.buffer_full_policy;
         let mut destination = self.producer.destination(topic, record)?;
         if let Some(overload) = destination.queue()?.sender.overload() {
+            // The network is behind with this partition. The wait uses up part of the policy's timeout.
             policy = overload.wait_async(context.node.scheduler(), policy).await?;
         }
         let mut memory_deadline = None;
@@ -144,6 +147,7 @@ impl AsyncProducer {
             };
             memory_deadline = Some(deadline);
             reservation = self.reserve_memory(record.batch_size_bytes(), deadline).await?;
+            // The topic may have changed during the wait.
             destination = self.producer.destination(topic, record)?;
         }
     }

@@ -139,12 +139,17 @@ pub(super) struct FailureCursor {
     first_send: OnceLock<u64>,
 }
 
+/// Where the next flush of a handle starts, for as long as the handle has sent nothing since its last flush.
 #[derive(Clone, Copy)]
 enum Start {
     /// The failure count when the handle was created or last flushed.
     Own(u64),
     /// The position of earlier records that a flush may be meant to cover. Either the handle from which this one was
     /// cloned had not flushed them, or this handle's flush of them has failed.
+    ///
+    /// Suppose that a handle sends a record at position 3, and that the batch fails, which makes the count 4. The
+    /// handle's flush returns the error, and its start becomes `Inherited(3)`. A second flush sees that the count is
+    /// above 3, and fails too. Once the handle sends again, at position 4, its flush starts there and can succeed.
     Inherited(u64),
 }
 
@@ -176,10 +181,12 @@ impl FailureCursor {
 
     /// Returns a cursor that inherits the unflushed records of this one, or starts at `position` if there are none.
     fn successor(&self, position: u64) -> Self {
-        Self::starting_at(match (self.first_send.get().copied(), self.start) {
-            (Some(inherited), _) | (None, Start::Inherited(inherited)) => Start::Inherited(inherited),
+        let start = match (self.first_send.get(), self.start) {
+            (Some(&first_send), _) => Start::Inherited(first_send),
+            (None, inherited @ Start::Inherited(_)) => inherited,
             (None, Start::Own(_)) => Start::Own(position),
-        })
+        };
+        Self::starting_at(start)
     }
 
     /// Notes that the handle has added a record to a batch. `position` is the failure count from before it did so.
@@ -192,16 +199,23 @@ impl FailureCursor {
         }
     }
 
-    /// Returns the position for a flush that starts now. The flush also reports the failures that no other flush has
-    /// reported, because their handles may have been dropped.
+    /// Returns the position for a flush that starts now. It is the earliest of three:
+    ///
+    /// - the position of this handle
+    /// - the position of the caller's first unflushed record, through whichever handle the caller has sent it
+    /// - the position up to which any flush has reported, because the handles of later failures may have been dropped
     pub(super) fn flush_position(&self, context: &ProducerContext, caller: Caller) -> FlushPosition {
-        let reported = context.failures.lock().reported;
-        let earliest = context.unflushed_callers.position(caller).map_or(reported, |position| position.min(reported));
-        match (self.first_send.get().copied(), self.start) {
-            (Some(position), _) | (None, Start::Own(position)) => {
-                FlushPosition { caller, own: position.min(earliest), inherited: None }
-            }
-            (None, Start::Inherited(position)) => FlushPosition { caller, own: earliest, inherited: Some(position) },
+        let mut earliest = context.failures.lock().reported;
+        if let Some(caller_position) = context.unflushed_callers.position(caller) {
+            earliest = earliest.min(caller_position);
+        }
+        let start = match self.first_send.get() {
+            Some(&first_send) => Start::Own(first_send),
+            None => self.start,
+        };
+        match start {
+            Start::Own(position) => FlushPosition { caller, own: position.min(earliest), inherited: None },
+            Start::Inherited(position) => FlushPosition { caller, own: earliest, inherited: Some(position) },
         }
     }
 }
@@ -376,14 +390,16 @@ impl ProducerContext {
         if self.config.acks == Acks::None {
             return Ok(());
         }
-        if failures.reported > position.own {
+        // The caller has just set `reported` to the current failure count.
+        let has_failed_since = |position: u64| failures.reported > position;
+        if has_failed_since(position.own) {
             if self.txn_manager.is_some() {
                 // The transaction will be aborted, so none of its records are in doubt.
                 return Err(last.clone());
             }
             return Err(last.clone().during_flush());
         }
-        if position.inherited.is_some_and(|inherited| failures.reported > inherited) {
+        if position.inherited.is_some_and(has_failed_since) {
             return Err(Error::Other(OtherError::FlushOfOtherHandle { cause: Arc::new(last.clone()) }));
         }
         Ok(())

@@ -4,7 +4,8 @@
 //! result. Closing the producer flushes open batches and waits for those in flight. All batches have the same linger
 //! time, so the oldest expires first.
 //!
-//! Batches that no caller waits for leave in *rounds*. A round starts when the oldest open batch expires.
+//! Batches that no caller waits for leave in *rounds*. A round starts when the oldest open batch expires. In a
+//! standalone log, it takes only the expired batches.
 //!
 //! In a cluster, every request and every batch has a fixed cost on several nodes, and a further record costs almost
 //! nothing. A round therefore takes all open batches, and the next round starts after an *interval*. The first record
@@ -50,7 +51,7 @@ pub(super) struct LingerQueue<Q> {
     scheduler: Arc<Scheduler>,
     /// The task that flushes the expired batches.
     task: Weak<dyn ScheduledTask>,
-    /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
+    /// The time of the next round in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
     deadline: AtomicU64,
     is_closed: AtomicBool,
     is_busy: AtomicBool,
@@ -61,8 +62,8 @@ const NO_DEADLINE: u64 = u64::MAX;
 
 /// The shortest interval between rounds. A record waits for half of it on average, which is Kafka's default linger.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// The limits on the interval while the cluster has not acknowledged all batches.
-const UNFINISHED_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(100);
+/// The limits on the interval when a round starts. It can shrink to [`MIN_INTERVAL`] once all batches are acknowledged.
+const INITIAL_INTERVAL: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(100);
 /// What each batch in flight adds to the interval. For example, 200 batches give an interval of 30 ms.
 const INTERVAL_PER_BATCH: Duration = Duration::from_micros(150);
 /// A batch that has been in flight for longer is waiting for an outage to end, and does not make the producer busy.
@@ -81,6 +82,7 @@ struct State<Q> {
     open: SortedMap<BatchId, Arc<Q>>,
     in_flight: SortedMap<BatchId, Arc<Q>>,
     round_started_at: MonotonicTime,
+    /// The end of the current interval. No round starts before it, even if a batch has expired.
     earliest_round_at: MonotonicTime,
     next_id: u64,
 }
@@ -197,7 +199,8 @@ impl<Q> LingerQueue<Q> {
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
-        if self.pacing != Pacing::Individual && state.in_flight.is_empty() {
+        let is_round_complete = matches!(self.pacing, Pacing::Rounds { .. }) && state.in_flight.is_empty();
+        if is_round_complete {
             state.shorten_interval(self.scheduler.env().clock().monotonic());
             self.lower_deadline_and_unlock(state);
         } else {
@@ -264,14 +267,17 @@ impl<Q> LingerQueue<Q> {
 
 impl<Q> State<Q> {
     /// Starts the interval after a round that sends all open batches. Returns whether they make the producer busy.
+    ///
+    /// The batches of this round count, and so do the recent ones in flight. Up to 100 batches give an interval of
+    /// 15 ms, 200 give 30 ms, and 667 or more give 100 ms.
     fn start_interval(&mut self, now: MonotonicTime, max_interval: Duration) -> bool {
         let recent = self.in_flight.keys().rev().take_while(|batch| now.since(batch.opened_at) < MAX_RECENT_AGE);
         let batches = u32::try_from(self.open.len() + recent.count()).unwrap_or(u32::MAX);
-        let interval = INTERVAL_PER_BATCH.saturating_mul(batches);
+        let proportional = INTERVAL_PER_BATCH.saturating_mul(batches);
+        let interval = proportional.clamp(*INITIAL_INTERVAL.start(), *INITIAL_INTERVAL.end()).min(max_interval);
         self.round_started_at = now;
-        let limited = interval.clamp(*UNFINISHED_INTERVAL.start(), *UNFINISHED_INTERVAL.end());
-        self.earliest_round_at = now.after(limited.min(max_interval));
-        interval > MIN_INTERVAL
+        self.earliest_round_at = now.after(interval);
+        proportional > MIN_INTERVAL
     }
 
     /// Shortens the interval once all batches are acknowledged, to twice the time that they took, but not below

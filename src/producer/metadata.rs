@@ -35,7 +35,8 @@ pub(super) struct ProducerMetadata {
     eviction_version: AtomicU64,
 }
 
-/// The partition queues and partitioning state for one topic. A metadata change replaces it with a new route.
+/// The partition queues and partitioning state for one topic, which this file calls its *route*. A metadata change
+/// replaces it with a new route.
 pub(super) struct TopicRoute {
     topic: Arc<Topic>,
     /// The metadata version read just before this route was built. The route reflects that version or a later one.
@@ -44,7 +45,9 @@ pub(super) struct TopicRoute {
     /// The topic's limits on batches, which the queues share in a cluster. In a standalone log, each queue uses the
     /// limits of its partition instead.
     limits: BatchLimits,
+    /// The partition that currently receives the records without a key (KIP-794).
     sticky: Arc<StickyPartition>,
+    /// The partitions that may become sticky.
     sticky_candidates: Vec<u32>,
     pub(super) compression: Compression,
 }
@@ -223,6 +226,7 @@ impl ScheduledTask for ProducerMetadata {
         let eviction_version = self.eviction_version.load(Ordering::Acquire);
         let current_version = self.accumulator.context.node.local_topics().version();
         let is_eviction_due = eviction_version < current_version;
+        // A deadline in the past makes the scheduler run the task at once.
         if is_eviction_due { Some(MonotonicTime(0)) } else { None }
     }
 

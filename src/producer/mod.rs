@@ -238,6 +238,7 @@ impl Producer {
         self.send_with_latest_metadata(topic, record.borrow(), self.context.config.buffer_full_policy)
     }
 
+    /// Sends a record. If its topic or partition is unknown, waits for the latest metadata and tries again.
     fn send_with_latest_metadata(
         &self,
         topic: &str,
@@ -422,7 +423,12 @@ impl Producer {
             SendMode::Cluster(_) => {
                 let _caller = self.context.register_waiting_caller();
                 let completion = self.send_all_from_this_thread();
-                scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
+                match scheduler.block_on(executor.timeout_at(deadline, completion)) {
+                    Ok(Some(())) => Ok(()),
+                    // The deadline has passed.
+                    Ok(None) => return None,
+                    Err(error) => Err(error),
+                }
             }
         };
         if let Some(thread) = self.context.thread.get() {
@@ -497,6 +503,7 @@ impl Producer {
     fn send_with_policy(&self, topic: &str, record: &Record<'_>, mut policy: BufferFullPolicy) -> Result<Delivery> {
         let destination = self.destination(topic, record)?;
         if let Some(overload) = destination.queue()?.sender.overload() {
+            // The network is behind with this partition. The wait uses up part of the policy's timeout.
             policy = overload.wait(self.context.node.scheduler(), policy)?;
         }
         self.push(Caller::current_thread(), &destination, record, policy, None)
@@ -510,7 +517,10 @@ impl Producer {
         Ok(Destination { route, choice })
     }
 
-    /// Adds `record` to a batch.
+    /// Adds `record` to the open batch of its partition.
+    ///
+    /// If that batch has no room, this flushes it and tries again. If there is no open batch, this allocates a buffer
+    /// and tries again. `reservation` is memory that an async send has already set aside for that buffer.
     fn push(
         &self,
         caller: Caller,
@@ -536,7 +546,8 @@ impl Producer {
                 PushResult::NoRoom(reason) => reason,
             };
 
-            // No open batch can take the record, so the sticky partition may switch.
+            // No open batch can take the record. Records without a key go to the *sticky* partition, which preferably
+            // changes between two batches, so give it that chance now.
             if choice.is_sticky {
                 let has_switched = route.update_sticky(&context.config, choice.partition, 0, BatchState::Closed);
                 if has_switched {
@@ -561,7 +572,7 @@ impl Producer {
         }
     }
 
-    /// Updates the sticky partition, wakes the scheduler if necessary, and flushes the batch if it is full.
+    /// Updates the sticky partition, and flushes the batch if it is full.
     #[inline]
     fn finish_send(
         &self,
@@ -624,10 +635,10 @@ fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata)
     // Wait for every partition, even after an error, and return the first error.
     let parallelism = accumulator.context.node.scheduler().parallelism();
     parallelism.try_sync_each(pending.len(), &|index| {
-        let (queue, sender, (tickets, last_batch)) = &pending[index];
-        sender.wait_all_durable(tickets)?;
-        if let Some(batch) = last_batch {
-            queue.record_acknowledgement(*batch);
+        let (queue, sender, unsynced) = &pending[index];
+        sender.wait_all_durable(&unsynced.tickets)?;
+        if let Some(batch) = unsynced.batch_to_measure {
+            queue.record_acknowledgement(batch);
         }
         Ok(())
     })

@@ -6,7 +6,9 @@
 //!
 //! The leader could recognize the previous batch by its producer state, but that state expires. Just before a batch is
 //! sent, its condition therefore also gets `kept_in`: a leader epoch in which the log is known to have kept the
-//! previous batch.
+//! previous batch. Suppose that a batch is acknowledged in epoch 5, and that the appender is then idle until its state
+//! has expired. The leader accepts the next batch if the end of the log has not changed since epoch 5. The partition's
+//! sender adds that epoch, so this file always leaves `kept_in` at `None`.
 
 #[cfg(feature = "async")]
 pub(super) mod async_appender;
@@ -92,6 +94,7 @@ impl AppenderBuilder {
         Turn::take(self.producer.node.scheduler(), Subject::Partition(self.partition.clone()))
     }
 
+    /// Opens the appender, once the earlier calls in the order of `turn` have ended.
     fn open_in(self, turn: &Turn) -> Result<Appender> {
         let Self { producer: mut builder, partition, position } = self;
         let start = match position {
@@ -180,8 +183,8 @@ impl Appender {
     ///
     /// A failed delivery ends the appender. After [`Error::AppendConflict`], neither that batch nor a later one was
     /// written. [`Delivery::wait`] lists the other errors, some of which leave the outcome unknown. To learn it, take
-    /// over with a new appender, and read up to its [`next_offset`](Self::next_offset). In a standalone log, a sync that
-    /// only lacks descriptors does not end the appender, because the batch stays in the log.
+    /// over with a new appender, and read up to its [`next_offset`](Self::next_offset). In a standalone log, a sync
+    /// that only lacks descriptors does not end the appender, because the batch stays in the log.
     ///
     /// # Errors
     ///
@@ -202,6 +205,7 @@ impl Appender {
         let mut policy = context.config.buffer_full_policy;
         let mut route = self.route()?;
         if let Some(overload) = route.queue(self.partition.partition)?.sender.overload() {
+            // The network is behind with this partition. The wait uses up part of the policy's timeout.
             policy = overload.wait(context.node.scheduler(), policy)?;
             route = self.route()?;
         }
@@ -255,6 +259,7 @@ impl Appender {
 
         // A batch has fewer than 2^31 records.
         let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
+        // Add the records to the open batch if there is one with room. Otherwise, start a batch with `self.next`.
         let joined = queue.join_conditional(records, now)?;
         let (batch, last_index) = if let Some(joined) = joined {
             joined

@@ -38,7 +38,8 @@ const OPEN_TIME_DIVISOR: u32 = 10;
 pub(in crate::producer) struct ClusterSender {
     background: Arc<dyn PartitionSender>,
     send_lock: Mutex<SendState>,
-    /// Whether the partition was overloaded when its last batch was sent. If not, a send skips the check, which locks.
+    /// Whether the partition was *overloaded* when its last batch was sent: more was queued for it than the network
+    /// will carry soon. If not, a send need not ask `background` again, which would take a lock.
     was_overloaded: AtomicBool,
 }
 
@@ -69,7 +70,8 @@ impl Trigger {
     ///
     /// An acknowledgement wakes many callers at once. If each sent its next record immediately, the first few would
     /// fill the send window, and all others would lose a round trip. So if there are more callers than the window has
-    /// batches, those batches are spread evenly over the round trip.
+    /// batches, those batches are spread evenly over the round trip. With a round trip of 10 ms and a window of five
+    /// batches, each batch collects records for 2 ms.
     #[expect(clippy::cast_possible_truncation, reason = "the constant is small")]
     fn gathering_time(self, queue: &PartitionQueue, readiness: Readiness) -> Option<Duration> {
         let latency = match readiness {
@@ -174,12 +176,7 @@ impl ClusterSender {
     /// Sends the batches up to `last`. If that is the open batch, it may stay open until it can be sent.
     fn flush_due(&self, queue: &Arc<PartitionQueue>, last: BatchId, trigger: Trigger) -> Result<()> {
         let mut state = self.send_lock.lock();
-        let can_send_now = trigger.gathering_time(queue, self.background.readiness()) == Some(Duration::ZERO);
-        // A deferred flush that nobody waits for ends by reopening its batch, which returns the batch to the linger
-        // queue. The next round then finds the batch expired a second time, and must not defer it again.
-        let is_reopened = trigger == Trigger::LingerExpired
-            && state.deferred.as_ref().is_some_and(|deferred| deferred.trigger == Trigger::LingerExpired);
-        if can_send_now || is_reopened || !queue.is_only_unsent_batch(last) {
+        if !self.should_defer(queue, &state, last, trigger) {
             return self.send_batches(queue, &mut state, FlushScope::UpTo(last));
         }
         // Defer the flush. The batch still takes records, but the rounds skip it.
@@ -192,6 +189,23 @@ impl ClusterSender {
         };
         state.deferred = Some(self.defer_flush(queue, last, trigger, due_at));
         Ok(())
+    }
+
+    /// Returns whether the due batch `batch_id` should stay open for more records, instead of being sent now.
+    fn should_defer(&self, queue: &PartitionQueue, state: &SendState, batch_id: BatchId, trigger: Trigger) -> bool {
+        let can_send_now = trigger.gathering_time(queue, self.background.readiness()) == Some(Duration::ZERO);
+        if can_send_now {
+            return false;
+        }
+        // A batch is deferred only once for its linger time. If no caller waits, its deferred flush ends by returning
+        // the batch to the linger queue. The next round finds the batch expired a second time, and must send it.
+        let was_deferred_on_expiry =
+            state.deferred.as_ref().is_some_and(|deferred| deferred.trigger == Trigger::LingerExpired);
+        if trigger == Trigger::LingerExpired && was_deferred_on_expiry {
+            return false;
+        }
+        // A deferred flush is always for the oldest unsent batch, and a full batch gains nothing from waiting.
+        queue.is_only_unsent_batch(batch_id)
     }
 
     /// Makes `batch` due, unless an earlier caller has done so.
@@ -223,7 +237,8 @@ impl ClusterSender {
         }
         let ProducerContext { config, txn_manager, .. } = &*queue.context;
         batch.buffer.builder.set_transactional(txn_manager.is_some());
-        // The delivery timeout starts when the batch becomes due, even if the linger timer is late.
+        // The delivery timeout starts when the batch becomes due. If the linger timer has fired late, `due_at` is late
+        // too, so the timeout starts at the linger expiry at the latest.
         let linger_expiry = batch.completion.id.opened_at().after(config.linger);
         let deadline = due_at.min(linger_expiry).after(config.delivery_timeout);
         state.last_sent = Arc::downgrade(&batch.completion);
@@ -247,7 +262,7 @@ impl ClusterSender {
         let task = executor.spawn(async move {
             let executor = queue.context.node.scheduler().executor();
             executor.timeout_at(latest, until_ready(&queue, &*background, trigger)).await;
-            // An async producer flushes an awaited batch as if it had expired, so the trigger alone does not tell.
+            // An async producer flushes an awaited batch with `Trigger::LingerExpired`, so also ask the batch itself.
             let is_awaited = trigger == Trigger::CallerWaits || queue.is_open_batch_awaited();
             if !is_awaited {
                 // Leave the batch to the next round, in which it shares a request with other batches.

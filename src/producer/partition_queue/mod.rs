@@ -90,11 +90,11 @@ pub(super) struct ProducerBatch {
     pub(super) buffer: Buffer,
     pub(super) completion: Arc<BatchCompletion>,
     pub(super) compression: Compression,
-    /// The batch size when the batch was opened.
+    /// The queue's batch size when this batch was opened. A later increase does not apply to this batch.
     max_size: usize,
     /// Set if a single record filled the batch and the producer is not async. `send` then returns any size error
     /// directly, so `flush` must not report it again.
-    filled_by_one_record: bool,
+    send_returns_size_error: bool,
     /// Set for the batch of an appender.
     pub(super) condition: Option<AppendCondition>,
 }
@@ -201,7 +201,10 @@ impl PartitionQueue {
         if size > limit && compression == Compression::None {
             return Err(Error::BatchTooLarge { size, limit });
         }
-        if size > limit.max(self.max_compressible_bytes()) {
+        // With a codec, a record above `limit` may still fit once it is compressed. It is rejected here only if readers
+        // would also refuse to decompress it.
+        let largest_accepted = limit.max(self.max_compressible_bytes());
+        if size > largest_accepted {
             let limit = self.limits.max_decompressed_bytes();
             return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
         }
@@ -239,7 +242,7 @@ impl PartitionQueue {
         let size = batch.buffer.builder.size_bytes();
         let is_full = size >= self.fill_limit(batch);
         let full_batch = if is_full { Some(batch.completion.id) } else { None };
-        batch.filled_by_one_record = is_full && batch.buffer.builder.len() == 1 && !self.context.is_async();
+        batch.send_returns_size_error = is_full && batch.buffer.builder.len() == 1 && !self.context.is_async();
         Ok(PushResult::Accepted(AcceptedRecord {
             batch: Arc::clone(&batch.completion),
             index,
@@ -353,7 +356,7 @@ impl PartitionQueue {
             completion: BatchCompletion::new(self, id),
             compression,
             max_size: self.batch_size(compression),
-            filled_by_one_record: false,
+            send_returns_size_error: false,
             condition: None,
         })
     }
@@ -530,8 +533,8 @@ impl UnsentBatches {
 
     /// Removes the oldest batch, unless it is newer than `last`.
     fn pop_oldest(&mut self, last: BatchId) -> Option<ProducerBatch> {
-        let is_due = |batch: &mut ProducerBatch| !batch.completion.id.is_newer_than(last);
-        if self.full.is_empty() { self.open.take_if(is_due) } else { self.full.pop_front_if(is_due) }
+        let is_in_scope = |batch: &mut ProducerBatch| !batch.completion.id.is_newer_than(last);
+        if self.full.is_empty() { self.open.take_if(is_in_scope) } else { self.full.pop_front_if(is_in_scope) }
     }
 }
 
@@ -565,9 +568,10 @@ impl ProducerBatch {
         }
     }
 
-    /// Completes the batch on the thread that flushes it.
+    /// Completes the batch on the thread that flushes it. A failure is recorded for the producer's next `flush`, unless
+    /// `send` returns it.
     fn complete_in_flush(&self, result: Result<BatchMetadata>) {
-        let is_returned_by_send = self.filled_by_one_record && result.as_ref().is_err_and(is_too_large);
+        let is_returned_by_send = self.send_returns_size_error && result.as_ref().is_err_and(is_too_large);
         if is_returned_by_send {
             self.completion.set_result(result);
         } else {
@@ -579,6 +583,7 @@ impl ProducerBatch {
 /// The result of successfully appending a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchMetadata {
+    /// The base offset of the batch, and its append time.
     pub(super) position: Acknowledgement,
     /// Set if the batch is acknowledged only once this local append is durable.
     pub(super) required_sync: Option<AppendTicket>,
@@ -633,7 +638,7 @@ impl BatchCompletion {
         self.result.get()
     }
 
-    /// Returns the position from [`Self::result`].
+    /// Like [`Self::result`], but returns only the base offset and the append time. The batch may not be durable yet.
     pub(super) fn position(&self) -> Option<Result<Acknowledgement>> {
         let result = self.result()?.clone();
         Some(result.map(|metadata| metadata.position))
@@ -650,7 +655,9 @@ impl BatchCompletion {
     fn set_result(self: &Arc<Self>, result: Result<BatchMetadata>) {
         // If the batch already has a result, that result is kept.
         let _ = self.result.set(result);
-        if metrics::ENABLED && matches!(self.queue.sender.try_wait(self), Some(Ok(_))) {
+        // A batch that still waits for a sync is not acknowledged yet.
+        let is_acknowledged = || matches!(self.queue.sender.try_wait(self), Some(Ok(_)));
+        if metrics::ENABLED && is_acknowledged() {
             self.queue.record_acknowledgement(self.id);
         }
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {

@@ -57,6 +57,14 @@ struct TxnSequence {
     next_sequence: Sequence,
 }
 
+/// The appends to one partition that are not known to be durable.
+pub(in crate::producer) struct UnsyncedAppends {
+    /// The tickets that cover those appends.
+    pub(in crate::producer) tickets: Vec<AppendTicket>,
+    /// The latest batch, if it still waits for a sync and metrics are enabled. Its latency is measured after the sync.
+    pub(in crate::producer) batch_to_measure: Option<BatchId>,
+}
+
 /// The result of [`StandaloneSender::sync_unless_lost`].
 pub(in crate::producer) enum SyncOutcome {
     Durable,
@@ -82,6 +90,7 @@ impl StandaloneSender {
 
     fn append_and_complete(&self, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
         let condition = batch.condition;
+        // Dropping `in_flight` completes the batch with its `result`. This initial one remains if the append panics.
         let result = Err(Error::Internal { reason: "a thread panicked while appending the batch" });
         let mut in_flight = InFlightBatch { batch, result };
         in_flight.result = in_flight.batch.with_compression(|builder| self.append(state, builder, condition));
@@ -135,6 +144,9 @@ impl StandaloneSender {
 
     /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those with
     /// an earlier reset count. Such appends are kept in `stale_tickets` until their outcome is known.
+    ///
+    /// Suppose that an append writes the offsets 10..20, that a reopen loses them, and that the next append writes
+    /// 10..30. A sync of the second append says nothing about the first, whose loss a flush must still report.
     fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
         let previous = state.last_ticket.replace(ticket);
         let Some(previous) = previous else { return };
@@ -225,6 +237,7 @@ impl StandaloneSender {
     ) -> Result<&'s mut TxnSequence> {
         let last_added_by = state.txn_sequence.map(|current| current.producer);
         let producer = txn_manager.maybe_add_partition(&self.context.node, last_added_by, || self.txn_partition())?;
+        // Each transaction has its own producer epoch, in which the sequence numbers start at 0.
         let next_sequence = match state.txn_sequence {
             Some(current) if current.producer == producer => current.next_sequence,
             _ => Sequence(0),
@@ -314,13 +327,13 @@ impl StandaloneSender {
         Ok(if self.leader.was_recovered(ticket) { SyncOutcome::Durable } else { SyncOutcome::Lost })
     }
 
-    /// Returns the tickets that cover all appends so far, unless those are known to be durable. Also returns the latest
-    /// batch if it still waits for a sync, and its acknowledgement should be measured.
-    pub(in crate::producer) fn unsynced(&self) -> (Vec<AppendTicket>, Option<BatchId>) {
+    /// Returns what a flush that starts now must wait for.
+    pub(in crate::producer) fn unsynced(&self) -> UnsyncedAppends {
         let state = self.send_state.lock();
         let is_unsynced = |ticket| self.leader.poll_durable(ticket).is_none();
         let is_measured = metrics::ENABLED && state.last_ticket.is_some_and(is_unsynced);
-        (state.tickets(), if is_measured { state.last_batch } else { None })
+        let batch_to_measure = if is_measured { state.last_batch } else { None };
+        UnsyncedAppends { tickets: state.tickets(), batch_to_measure }
     }
 
     /// Blocks until the appends of `tickets` are durable, if `acks` requires it.
