@@ -63,9 +63,11 @@ pub(crate) struct Stored<T> {
     pub(crate) version: ObjectVersion,
 }
 
-/// The catalog or a manifest that may be missing or corrupt. A corrupt one has a version, but no value.
+/// The catalog or a manifest that may be missing or corrupt.
 pub(crate) struct Found<T> {
+    /// `None` if the object is missing or corrupt.
     pub(crate) value: Option<T>,
+    /// The version to pass to [`Bucket::replace`]. A corrupt object has one too, so `None` means that it is missing.
     pub(crate) version: Option<ObjectVersion>,
 }
 
@@ -239,8 +241,13 @@ impl Bucket {
             return Ok(Replacement::Written(version));
         }
         let current = self.load::<T>(key)?;
-        // The condition still holds, so the store has rejected the write only because of a concurrent one.
-        if current.as_ref().map(|current| &current.version) == expected {
+        let condition_still_holds = match (&current, expected) {
+            (Some(current), Some(expected)) => current.version == *expected,
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        if condition_still_holds {
+            // The store has rejected the write only because a concurrent one was in progress.
             return Err(self.raise(key, TierProblem::Unavailable, "another write is in progress"));
         }
         match current {
@@ -329,21 +336,23 @@ impl Bucket {
     /// example, the folders that a web console creates. The result is empty only if no further such keys exist.
     pub(crate) fn list(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
         let mut keys = self.list_any(prefix, after)?;
-        while let Some(last) = keys.last().cloned() {
+        loop {
+            let Some(last_listed) = keys.last().cloned() else { return Ok(keys) };
             keys.retain(|key| is_partition_key(key));
             if !keys.is_empty() {
-                break;
+                return Ok(keys);
             }
-            keys = self.list_any(prefix, Some(&last))?;
+            // All of these keys were left out. The caller would take an empty result for the end, so list further ones.
+            keys = self.list_any(prefix, Some(&last_listed))?;
         }
-        Ok(keys)
     }
 
     /// Returns the first keys after `after`, whoever has written them. The store chooses how many.
     pub(crate) fn list_any(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
         let keys = self.request("list", prefix, &|| self.store.list(prefix, after))?;
         // Callers delete the keys or continue after the last one, so do not trust them.
-        if !keys.iter().all(|key| key.starts_with(prefix) && Some(key.as_str()) > after) {
+        let is_requested = |key: &String| key.starts_with(prefix) && after.is_none_or(|after| key.as_str() > after);
+        if !keys.iter().all(is_requested) {
             return Err(self.raise(prefix, TierProblem::Unsupported, "the store listed keys that were not requested"));
         }
         Ok(keys)
@@ -376,7 +385,12 @@ impl Bucket {
     pub(crate) fn list_data_objects(&self, prefix: PartitionPrefix) -> Result<Vec<ObjectId>> {
         let mut ids = Vec::new();
         for key in self.list_partition(prefix)? {
-            ids.extend(prefix.parse_key(&key).filter(|id| key == prefix.data_key(*id)));
+            // The keys of pages contain ids too.
+            if let Some(id) = prefix.parse_key(&key)
+                && key == prefix.data_key(id)
+            {
+                ids.push(id);
+            }
         }
         Ok(ids)
     }
@@ -464,6 +478,7 @@ impl Bucket {
             if problem != TierProblem::Unavailable {
                 return Err(error);
             }
+            // This waits until the next attempt is due, or returns `error` if no further attempt is allowed.
             self.retries.prepare_retry(&mut failures, cause.kind(), error)?;
         }
     }

@@ -22,6 +22,7 @@ pub(crate) struct ManifestReader {
     bucket: Bucket,
     pub(crate) prefix: PartitionPrefix,
     pub(crate) manifest: Arc<Manifest>,
+    /// The id of the page whose entries are in `page`, or `None` until a page is read.
     page_id: Option<ObjectId>,
     page: Vec<ObjectEntry>,
     index: Option<(ObjectId, Arc<ObjectIndex>)>,
@@ -75,8 +76,9 @@ impl ManifestReader {
     /// Returns the size of the batches in the objects that follow `object`.
     pub(crate) fn bytes_after(&mut self, object: &ObjectEntry) -> Result<u64> {
         let mut bytes = 0_u64;
-        // First add the entries that are listed together with `object`, because only a part of its page follows it.
-        // Later pages count in full, so the sizes in the manifest suffice for them.
+        // Suppose that two pages list the objects 1 to 3 and 4 to 6, that the manifest itself lists object 7, and that
+        // `object` is 2. The first loop reads the first page, and adds object 3. The second loop adds the total that
+        // the manifest stores for the second page, without reading that page. The third loop adds object 7.
         let mut counted_end = object.end;
         for entry in self.entries_around(object.id.start)?.iter().filter(|entry| entry.end > object.end) {
             bytes = bytes.saturating_add(entry.bytes);
@@ -144,13 +146,14 @@ impl ManifestReader {
     /// Fails if the store lacks a listed object with any of `offsets`. Downloads no data object.
     pub(crate) fn check_objects_exist(&mut self, offsets: Range<Offset>) -> Result<()> {
         let mut offset = offsets.start.max(self.manifest.log_start);
-        let mut keys = Vec::new();
+        // One listing returns the keys of many consecutive objects, so keep it until an object sorts after all of them.
+        let mut keys: Vec<String> = Vec::new();
         while offset < offsets.end.min(self.manifest.end) {
             let object = self.object_at(offset)?;
             let key = self.prefix.data_key(object.id);
-            let is_beyond_listing = keys.last() < Some(&key);
+            let is_beyond_listing = keys.last().is_none_or(|last| key > *last);
             if is_beyond_listing {
-                // A listing starts after the given key, so pass one that sorts just before this one.
+                // A listing starts after the given key, so pass `<id>.`, which sorts just before `<id>.data`.
                 keys = self.bucket.list(&self.prefix.to_string(), key.strip_suffix("data"))?;
             }
             // A listing can be incomplete, so request the object itself before reporting it as missing.

@@ -75,19 +75,13 @@ pub(crate) struct ScannedObject {
 impl ScannedObject {
     /// Returns `None` unless `bytes` are the intact object `id`.
     pub(crate) fn parse(prefix: PartitionPrefix, id: ObjectId, bytes: &Bytes, now: Timestamp) -> Option<Self> {
-        // The trailer consists of the index and the snapshot. Only the manifest stores their positions, so skip batches
-        // until the magic bytes of a frame appear. Both frames start with a header that includes the object's key.
-        // Encoding an empty snapshot gives the size of that header, and the magic bytes.
+        // Both frames start with a header that includes the object's key. An empty snapshot encodes to only that
+        // header, which gives its size and the magic bytes.
         let empty_frame = ProducerSnapshot(Vec::new()).encode(&prefix.data_key(id));
         let frame_header_len = empty_frame.len();
         let magic = &empty_frame[..4];
-        let mut headers = Vec::new();
-        let mut trailer = &bytes[..];
-        while !trailer.starts_with(magic) {
-            let header = BatchHeader::parse(trailer).ok()?;
-            trailer = trailer.get(usize::try_from(header.size()).ok()?..)?;
-            headers.push(header);
-        }
+
+        let (headers, trailer) = split_at_trailer(bytes, magic)?;
         let mut reader = FieldReader::new(trailer.get(frame_header_len..)?);
         let index = ObjectIndex::read(&mut reader).ok()?;
         let producers = ProducerSnapshot(reader.remaining().get(frame_header_len..)?.to_vec());
@@ -97,6 +91,7 @@ impl ScannedObject {
                 return None;
             }
         }
+
         // The headers of both frames were skipped above. To verify their checksums and keys, encode the trailer again,
         // and compare it with the original.
         let offsets = index.offsets().filter(|offsets| offsets.start == id.start)?;
@@ -104,6 +99,22 @@ impl ScannedObject {
         let is_intact = parts.concat() == trailer && entry.bytes == (bytes.len() - trailer.len()) as u64;
         if is_intact { Some(Self { entry, headers }) } else { None }
     }
+}
+
+/// Returns the headers of a data object's batches, and its *trailer*: the frames of the index and the snapshot. Returns
+/// `None` if a batch header is invalid, or if the object ends before the trailer.
+///
+/// Only the manifest stores the trailer's position, so this skips batches until the `magic` bytes of a frame appear.
+fn split_at_trailer<'a>(object: &'a [u8], magic: &[u8]) -> Option<(Vec<BatchHeader>, &'a [u8])> {
+    let mut headers = Vec::new();
+    let mut rest = object;
+    while !rest.starts_with(magic) {
+        let header = BatchHeader::parse(rest).ok()?;
+        let batch_len = usize::try_from(header.size()).ok()?;
+        rest = rest.get(batch_len..)?;
+        headers.push(header);
+    }
+    Some((headers, rest))
 }
 
 /// Everything that a reader needs besides the batches.
@@ -143,7 +154,8 @@ impl Chunk {
         while position < bytes.len() {
             let rest = &bytes[position..];
             let header = BatchHeader::parse(rest)?;
-            // The log can start in the middle of the first batch.
+            // The log can start in the middle of the first batch, so only that batch's last offset must be in the
+            // chunk. For example, a chunk that starts at offset 15 may begin with a batch of the offsets 10 to 19.
             let lowest = if position == 0 { header.last_offset() } else { header.base_offset() };
             if lowest < expected || header.next_offset() > self.offsets.end {
                 return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected });

@@ -41,6 +41,9 @@ const MAY_BE_AHEAD_OF_OUTPUT: u8 = 2;
 ///
 /// The pages, followed by the objects, cover `log_start..end` without gaps or overlaps. The first of them can start
 /// below `log_start`. Entries of the first page that end at or below `log_start` do not count as listed.
+///
+/// For example, if `log_start` is 150 and the first page has entries for 0..100 and 100..200, only the second entry is
+/// listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     /// The holder of the latest claim, which alone may change the manifest.
@@ -69,7 +72,7 @@ pub(crate) struct Manifest {
 }
 
 stored_struct! {
-    /// One term of one leader.
+    /// Identifies a leader during one term of its leadership.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) struct Writer {
         /// The number of restores that have taken over the bucket.
@@ -179,7 +182,10 @@ impl Manifest {
         if !self.covers_its_offsets() {
             return Err(format!("its entries do not cover the offsets {}..{}", self.log_start, self.end));
         }
-        let is_ascending = self.epochs.is_sorted_by(|previous, next| previous.0 < next.0 && previous.1 <= next.1);
+        // An epoch without records starts at the same offset as the next one.
+        let is_ascending = self
+            .epochs
+            .is_sorted_by(|(epoch, start), (next_epoch, next_start)| epoch < next_epoch && start <= next_start);
         if !is_ascending || self.epochs.iter().any(|(_, start)| *start >= self.end) {
             return Err("its leader epochs are out of order".to_owned());
         }

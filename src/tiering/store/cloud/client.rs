@@ -22,13 +22,13 @@ use crate::tiering::store::{
 
 /// The number of keys that S3 and GCS return for one request.
 const KEYS_PER_LIST: usize = 1000;
-/// Ends a listing whose empty pages never end, after this many times the timeout.
+/// A listing fails if it yields no key for this many times the timeout, even if empty pages keep arriving.
 const MAX_TIMEOUTS_WITHOUT_KEY: u32 = 100;
 /// The progress of an upload is unknown, so its time limit grows by one timeout for this many bytes.
 const UPLOAD_BYTES_PER_TIMEOUT: usize = 4 << 20;
 /// The most memory that a response gets before its bytes have arrived.
 const MAX_RESERVED_BYTES: usize = 8 << 20;
-/// Lets the nodes of a cluster take turns when they all probe the store.
+/// How often a throttled write is repeated. This lets the nodes of a cluster take turns when they all probe the store.
 const MAX_THROTTLED_RETRIES: u32 = 10;
 
 #[derive(Clone)]
@@ -113,7 +113,8 @@ impl Client {
         }
     }
 
-    /// `after` is empty for the first page.
+    /// Returns the lowest keys that start with `prefix` and sort after `after`, at most [`KEYS_PER_LIST`] of them.
+    /// `after` is empty for the first call.
     pub(super) async fn list(self, prefix: String, after: String) -> Result<Vec<String>, Failure> {
         let directory = Path::parse(&prefix)?;
         // Some servers reject a starting point outside of the prefix.
@@ -124,34 +125,18 @@ impl Client {
         } else {
             return Ok(Vec::new());
         };
-        let mut keys = BTreeSet::new();
-        // Some stores, such as S3 Express, list keys in no order. The lowest keys can then come last, so read the whole
-        // listing, and keep only the lowest ones.
-        let mut is_sorted = true;
-        let mut first_key = None;
-        let mut first_key_count = 0;
-        while keys.len() < KEYS_PER_LIST || !is_sorted {
+        let mut lowest = LowestKeys::new();
+        let mut repeats = RepeatDetector::default();
+        while !lowest.is_complete() {
             let Some(object) = self.across_pages(objects.next()).await? else { break };
             let key = String::from(object?.location);
-            let first_key = first_key.get_or_insert_with(|| key.clone());
-            if *first_key == key {
-                first_key_count += 1;
-            }
-            // A key can occur twice, as an object and as a folder. A third time means that the listing starts over.
-            if first_key_count > 2 {
-                return Err(Failure::Other("the listing repeats itself; a proxy may ignore its continuation token"));
-            }
-            // A web console stores the folder `a/` as an object, which is listed as `a`.
-            if !key.starts_with(&prefix) || key <= after {
-                continue;
-            }
-            is_sorted &= keys.last() < Some(&key);
-            keys.insert(key);
-            if keys.len() > KEYS_PER_LIST {
-                keys.pop_last();
+            repeats.check(&key)?;
+            // A web console stores the folder `a/` as an object, which is listed as `a`, and so lacks the prefix `a/`.
+            if key.starts_with(&prefix) && key > after {
+                lowest.insert(key);
             }
         }
-        Ok(keys.into_iter().collect())
+        Ok(lowest.keys.into_iter().collect())
     }
 
     /// Waits for the next key of a listing, which can follow many empty pages.
@@ -187,8 +172,65 @@ impl Client {
     }
 }
 
-/// S3 and Azure compare the `ETag`, and GCS compares its generation number. The version ids of the first two are left
-/// out, because they can differ between the responses to a write and to a read.
+/// The lowest [`KEYS_PER_LIST`] keys that a listing has yielded so far.
+struct LowestKeys {
+    keys: BTreeSet<String>,
+    /// Whether each key was higher than all earlier ones.
+    is_ascending: bool,
+}
+
+impl LowestKeys {
+    const fn new() -> Self {
+        Self { keys: BTreeSet::new(), is_ascending: true }
+    }
+
+    fn insert(&mut self, key: String) {
+        if self.keys.last().is_some_and(|highest| key <= *highest) {
+            self.is_ascending = false;
+        }
+        self.keys.insert(key);
+        if self.keys.len() > KEYS_PER_LIST {
+            self.keys.pop_last();
+        }
+    }
+
+    /// Returns whether the rest of the listing can be skipped.
+    ///
+    /// Most stores list keys in ascending order, so the first keys are the lowest. Some, such as S3 Express, list them
+    /// in no order. The lowest key can then come last, so the caller must read such a listing to its end.
+    fn is_complete(&self) -> bool {
+        self.is_ascending && self.keys.len() >= KEYS_PER_LIST
+    }
+}
+
+/// Detects a listing that keeps starting over, by counting how often its first key occurs.
+#[derive(Default)]
+struct RepeatDetector {
+    first_key: Option<String>,
+    occurrences: u32,
+}
+
+impl RepeatDetector {
+    /// A correct listing can have a key twice: as an object and as a folder.
+    const MAX_OCCURRENCES: u32 = 2;
+
+    /// Records the listing's next key, and fails if the listing has started over.
+    fn check(&mut self, key: &str) -> Result<(), Failure> {
+        let first_key = self.first_key.get_or_insert_with(|| key.to_owned());
+        if first_key == key {
+            self.occurrences += 1;
+        }
+        if self.occurrences > Self::MAX_OCCURRENCES {
+            return Err(Failure::Other("the listing repeats itself; a proxy may ignore its continuation token"));
+        }
+        Ok(())
+    }
+}
+
+/// Combines what a later conditional write must send: the `ETag` for S3 and Azure, and the generation number for GCS.
+///
+/// `version` is a number only on GCS. On S3 and Azure it is a version id, which is left out, because it can differ
+/// between the responses to a write and to a read.
 fn encode_version(e_tag: Option<&str>, version: Option<&str>) -> ObjectVersion {
     let e_tag = e_tag.unwrap_or("");
     match version {

@@ -1,6 +1,9 @@
 //! Classifies the errors of the `object_store` crate.
 //!
 //! Their text has URLs, timings and response bodies, which can contain credentials. It is therefore never passed on.
+//!
+//! A response has an HTTP *status*, such as 404. Its body may add the store's own *code*, such as `NoSuchKey`, and a
+//! message.
 
 use std::error::Error as _;
 use std::io::{self, ErrorKind};
@@ -136,28 +139,31 @@ impl Failure {
         if is_from_credential_source(error, &response) {
             return Self::CredentialsRefused(response);
         }
-        let may_be_conflict = matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. });
-        let kind = match response.status {
-            _ if response.has_code(DENIED_CODES) => ErrorKind::PermissionDenied,
-            Some(404) if response.has_code(MISSING_KEY_CODES) || response.only_says(MISSING_KEY_MESSAGES) => {
-                return Self::NoObject;
-            }
-            // S3 answers like this if its encryption key is gone.
-            Some(404) if response.code_contains(&["KMS."]) => ErrorKind::InvalidInput,
-            Some(404) => return Self::OtherNotFound(response),
-            _ if may_be_conflict && (response.code.is_none() || response.code_contains(CONFLICT_WORDS)) => {
-                return Self::Conflict;
-            }
-            Some(416) if response.has_code(&["InvalidRange"]) => return Self::RangeAfterEnd,
-            // S3 answers like this for an archived object.
-            Some(403) if response.has_code(&["InvalidObjectState"]) => ErrorKind::InvalidInput,
-            Some(401 | 403) => ErrorKind::PermissionDenied,
-            Some(501) => ErrorKind::Unsupported,
-            // Without a code, it is unknown whether the store itself has answered.
-            _ if response.code.is_none() || is_transient(&response) => ErrorKind::Other,
-            _ => ErrorKind::InvalidInput,
-        };
-        Self::Rejected(kind, response)
+        if response.has_code(DENIED_CODES) {
+            return Self::Rejected(ErrorKind::PermissionDenied, response);
+        }
+        if is_404 {
+            return Self::from_not_found(response);
+        }
+        if is_conflict(error, &response) {
+            return Self::Conflict;
+        }
+        if response.status == Some(416) && response.has_code(&["InvalidRange"]) {
+            return Self::RangeAfterEnd;
+        }
+        Self::Rejected(rejection_kind(&response), response)
+    }
+
+    /// Classifies a response with the status 404 that does not report a missing bucket.
+    fn from_not_found(response: Response) -> Self {
+        if response.has_code(MISSING_KEY_CODES) || response.only_says(MISSING_KEY_MESSAGES) {
+            return Self::NoObject;
+        }
+        // S3 answers like this if its encryption key is gone.
+        if response.code_contains(&["KMS."]) {
+            return Self::Rejected(ErrorKind::InvalidInput, response);
+        }
+        Self::OtherNotFound(response)
     }
 
     /// Classifies an error of the client or the network.
@@ -210,6 +216,26 @@ impl From<object_store::path::Error> for Failure {
 impl From<Elapsed> for Failure {
     fn from(_: Elapsed) -> Self {
         Self::TimedOut
+    }
+}
+
+/// Returns whether `object_store` reports a conflict, and the response's code, if it has one, agrees.
+fn is_conflict(error: &Error, response: &Response) -> bool {
+    let is_reported = matches!(error, Error::AlreadyExists { .. } | Error::Precondition { .. });
+    is_reported && (response.code.is_none() || response.code_contains(CONFLICT_WORDS))
+}
+
+/// Chooses the kind of a [`Failure::Rejected`]. The log takes `Other` to mean that the store is unavailable, and may
+/// retry. It takes `InvalidInput` to mean that the store is misconfigured.
+fn rejection_kind(response: &Response) -> ErrorKind {
+    match response.status {
+        // S3 answers like this for an archived object.
+        Some(403) if response.has_code(&["InvalidObjectState"]) => ErrorKind::InvalidInput,
+        Some(401 | 403) => ErrorKind::PermissionDenied,
+        Some(501) => ErrorKind::Unsupported,
+        // Without a code, it is unknown whether the store itself has answered.
+        _ if response.code.is_none() || is_transient(response) => ErrorKind::Other,
+        _ => ErrorKind::InvalidInput,
     }
 }
 
