@@ -77,9 +77,14 @@ fn list(store: &dyn ObjectStore, prefix: &str, after: Option<&str>) -> Vec<Strin
         let page = store.list(prefix, last).expect("list failed");
         let Some(first) = page.first() else { return keys };
         assert!(page.is_sorted_by(|a, b| a < b), "a listing is not in ascending order: {page:?}");
-        assert!(Some(first.as_str()) > last, "a listing after {last:?} starts with {first:?}");
+        assert!(is_after(first, last), "a listing after {last:?} starts with {first:?}");
         keys.extend(page);
     }
+}
+
+/// Returns whether `key` belongs in a listing that starts after `after`. `None` starts at the first key.
+fn is_after(key: &str, after: Option<&str>) -> bool {
+    after.is_none_or(|after| key > after)
 }
 
 fn empty_store(store: &dyn ObjectStore) {
@@ -162,7 +167,7 @@ fn list_by_prefix(store: &dyn ObjectStore) {
     for prefix in ["", "a/", "a/1/", "b/"] {
         for after in [None, Some("a-b"), Some("a/"), Some("a/1/x"), Some("a/1/z"), Some("a0"), Some("metadata")] {
             let expected: Vec<_> =
-                keys.into_iter().filter(|key| key.starts_with(prefix) && Some(*key) > after).collect();
+                keys.into_iter().filter(|key| key.starts_with(prefix) && is_after(key, after)).collect();
             assert_eq!(list(store, prefix, after), expected, "wrong listing of {prefix:?} after {after:?}");
         }
     }

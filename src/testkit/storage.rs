@@ -506,7 +506,9 @@ fn check_records(bytes: &[u8]) {
         // Each word must equal the one before it.
         assert!(record[8..] == record[..record.len() - 8], "record {index} is torn");
         let word = u64::from_be_bytes(record[..8].try_into().expect("the slice is 8 bytes long"));
-        assert_eq!(word & 0xff_ffff_fffe, index as u64 * RECORD_BYTES, "record is at the wrong position");
+        // Remove the round and bit 0.
+        let position = word & 0xff_ffff_fffe;
+        assert_eq!(position, index as u64 * RECORD_BYTES, "record is at the wrong position");
     }
 }
 
@@ -577,6 +579,7 @@ fn run_reader(file: &dyn StorageFile, progress: &WriterProgress, reads: &AtomicU
         // Read either the whole file, or only the bytes after `end`, which the writer may still be writing.
         let range = if (count + seed).is_multiple_of(3) { 0..u64::MAX } else { end..u64::MAX };
         let bytes = file.read(range.clone()).expect("read failed");
+        // The bytes below `end` must be complete records, unless the writer has truncated the file meanwhile.
         if range.start == 0 && progress.truncations.load(Ordering::SeqCst) == truncations {
             assert!(bytes.len() as u64 >= end, "read is missing published bytes");
             check_records(&bytes[..usize::try_from(end).expect("the file size fits in usize")]);
@@ -618,6 +621,7 @@ fn write_own_files_and_read_others(
 ) {
     const CHUNK_BYTES: usize = 5_000;
     for round in 0..60 {
+        // Thread 1, for example, alternates between the files 1 and 4.
         let index = thread_index + 3 * (round % 2);
         let file = &*files[index];
         let byte = u8::try_from(index).expect("the file index fits in u8");

@@ -127,6 +127,8 @@ fn closed_peer_does_not_affect_others(network: &Network) {
     DeliveryChecker::new(network).deliver(0, 2, &vec![2].into());
 }
 
+/// Checks that either both peers of a closed node report it through `is_refusing`, or neither does.
+///
 /// Closes the node with the middle id, so that the check fails if only lower ids or only higher ids open connections.
 fn all_peers_or_none_report_a_refusal(network: &Network) {
     let mut checker = DeliveryChecker::new(network);
@@ -138,7 +140,8 @@ fn all_peers_or_none_report_a_refusal(network: &Network) {
     loop {
         let reports = peers.iter().filter(|peer| peer.is_refusing(NODES[1])).count();
         let elapsed = SystemClock.monotonic().since(closed_at);
-        if reports == peers.len() || (reports == 0 && elapsed >= FIRST_REFUSAL_TIMEOUT) {
+        let cannot_detect_refusals = reports == 0 && elapsed >= FIRST_REFUSAL_TIMEOUT;
+        if reports == peers.len() || cannot_detect_refusals {
             return;
         }
         assert!(
@@ -184,6 +187,7 @@ impl<'a> DeliveryChecker<'a> {
                 let index = index.expect("rule 1: received a frame that was altered or never sent to a known node");
                 let sent = &self.sent[index];
                 assert_eq!((sender, NODES[to]), (sent.from, sent.to), "rule 2: wrong sender or destination");
+                // Duplicates of earlier frames may still arrive. The awaited frame is the last one in `sent`.
                 if index + 1 == self.sent.len() {
                     return;
                 }

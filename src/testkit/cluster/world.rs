@@ -1,6 +1,7 @@
 //! Runs the nodes of a `TestCluster` in virtual time.
 //!
-//! While a node waits in `Transport::recv`, the other nodes run and time advances.
+//! While a node waits in `Transport::recv`, the other nodes run and time advances. To *run* a node is to call
+//! `Log::tick`. All nodes share one clock, to which each node adds its own *skew*.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -99,7 +100,10 @@ impl World {
             for (_, log) in self.runnable(blocked_node) {
                 log.tick();
             }
-            let next_step = self.on_step.get().map(|step| step());
+            let next_step = match self.on_step.get() {
+                Some(on_step) => on_step(),
+                None => NEVER,
+            };
             if condition() {
                 return true;
             }
@@ -107,13 +111,15 @@ impl World {
             if now >= deadline {
                 return false;
             }
-            let next = self.next_event(blocked_node).into_iter().chain(next_step).fold(deadline, Ord::min);
-            self.advance_to(next);
+            let next_event = self.next_event(blocked_node).unwrap_or(NEVER);
+            self.advance_to(deadline.min(next_event).min(next_step));
         }
     }
 
-    /// Like [`Self::run`], for a `condition` that calls no node. A node then gets work only when its deadline passes or
-    /// a frame arrives, so each step runs only the nodes for which one of those has happened.
+    /// Like [`Self::run`], but each step runs only the nodes that are *due*: their next tick has come, or a frame has
+    /// arrived for them.
+    ///
+    /// `condition` must not call any node. Such a call could give the node work, and this function would not notice.
     pub(super) fn run_due_nodes(
         &self,
         blocked_node: Option<NodeId>,
@@ -146,6 +152,7 @@ impl World {
                 return false;
             }
             let mut next = self.schedule_arrivals(&mut nodes).min(deadline);
+            // The blocked node is not among `nodes`, but a frame for it ends its wait.
             if let Some(id) = blocked_node
                 && let Some(arrival) = self.network.lock().next_arrival(id)
             {
@@ -178,10 +185,12 @@ impl World {
     /// Returns the next time at which a frame arrives or a node has work.
     fn next_event(&self, blocked_node: Option<NodeId>) -> Option<MonotonicTime> {
         let running = self.running.lock();
-        let nodes = running.iter().filter(|(_, node)| node.can_run(blocked_node));
-        let ids = nodes.clone().map(|(id, _)| *id).chain(blocked_node);
-        let arrivals = ids.filter_map(|id| self.network.lock().next_arrival(id));
-        nodes.filter_map(|(_, node)| node.next_tick()).chain(arrivals).min()
+        let runnable = running.iter().filter(|(_, node)| node.can_run(blocked_node));
+        let ticks = runnable.clone().filter_map(|(_, node)| node.next_tick());
+        // The blocked node does not tick, but a frame for it ends its wait.
+        let receivers = runnable.map(|(id, _)| *id).chain(blocked_node);
+        let arrivals = receivers.filter_map(|id| self.network.lock().next_arrival(id));
+        ticks.chain(arrivals).min()
     }
 
     /// Returns the id and log of each running node that is not paused, other than `except`.
@@ -212,7 +221,9 @@ impl RunningNode {
 
     /// Returns the time of the node's next work on the shared clock, which lacks the node's skew.
     fn next_tick(&self) -> Option<MonotonicTime> {
-        Some(MonotonicTime(self.log.next_tick()?.0.saturating_sub(self.process.skew.monotonic().0)))
+        let on_own_clock = self.log.next_tick()?;
+        let skew = self.process.skew.monotonic();
+        Some(MonotonicTime(on_own_clock.0.saturating_sub(skew.0)))
     }
 
     fn terminate(self) {

@@ -11,7 +11,7 @@ use crate::protocol::{self, MessageType};
 use crate::wire::operator::messages as operator;
 use crate::wire::{Connection, Disconnect, Server};
 
-/// The byte in the input that stands for the first API key of remote administration.
+/// The byte in the input that stands for the first API key of an *operator request*, which an `AdminClient` sends.
 const FIRST_OPERATOR_BYTE: u8 = 200;
 /// The first byte of an input for a cluster.
 const CLUSTER_BYTE: u8 = 199;
@@ -54,14 +54,8 @@ pub fn wire(bytes: &[u8]) -> WireReport {
     let mut report = WireReport::default();
     while let Some((&[key, version, size], rest)) = bytes.split_first_chunk() {
         bytes = rest;
-        let key = match key.checked_sub(FIRST_OPERATOR_BYTE) {
-            Some(index) => operator::FIRST_KEY + i16::from(index),
-            None => i16::from(key),
-        };
-        let version = match message_types().find(|other| other.api_key == key) {
-            Some(request) if version == NEWEST_VERSION => *request.format.versions.end(),
-            _ => i16::from(version),
-        };
+        let key = api_key_for(key);
+        let version = version_for(key, version);
         let is_raw = size == RAW_INPUT;
         let frame = if is_raw {
             take_up_to(&mut bytes, usize::MAX).to_vec()
@@ -92,6 +86,22 @@ pub fn wire(bytes: &[u8]) -> WireReport {
         }
     }
     report
+}
+
+/// Returns the API key that a byte of the input stands for.
+fn api_key_for(byte: u8) -> i16 {
+    match byte.checked_sub(FIRST_OPERATOR_BYTE) {
+        Some(index) => operator::FIRST_KEY + i16::from(index),
+        None => i16::from(byte),
+    }
+}
+
+/// Returns the version of the request `key` that a byte of the input stands for.
+fn version_for(key: i16, byte: u8) -> i16 {
+    match message_types().find(|other| other.api_key == key) {
+        Some(request) if byte == NEWEST_VERSION => *request.format.versions.end(),
+        _ => i16::from(byte),
+    }
 }
 
 fn message_types() -> impl DoubleEndedIterator<Item = &'static MessageType> {
@@ -166,7 +176,7 @@ fn with_header(key: i16, version: i16, is_flexible: bool, body: &[u8]) -> Vec<u8
     [&size.to_be_bytes()[..], &frame].concat()
 }
 
-/// Sends `input` and returns all output, or `Pending` if the first response is delayed.
+/// Sends `input`, and returns the output up to the first delayed response, or `Pending` if there is no such output.
 fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Poll<Bytes>, Disconnect> {
     let context = &mut Context::from_waker(Waker::noop());
     let mut received = Vec::new();

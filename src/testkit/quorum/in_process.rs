@@ -1,8 +1,9 @@
 //! A minimal Raft for tests that start an existing cluster with several voters, in a build without the feature `raft`.
 //!
 //! It elects a leader and commits entries by Raft's rules, so nodes can restart. It cannot create a cluster or change
-//! its voters. All members must run in one process, because a message is not encoded: only its number is sent. This
-//! also lets the leader offer its whole log in each message, instead of tracking what each follower lacks.
+//! its voters. All members must run in one process, because a message is not encoded: the sender adds it to a shared
+//! list, and sends only its index in that list. This also lets the leader offer its whole log in each message, instead
+//! of tracking what each follower lacks.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -189,8 +190,12 @@ impl Member {
     }
 
     fn on_vote_request(&mut self, candidate: NodeId, last_entry: Option<EntryId>) {
-        let completeness = |id: Option<EntryId>| id.map(|id| (id.epoch, id.index));
-        let is_up_to_date = completeness(last_entry) >= completeness(self.log.last_entry_id());
+        // Raft's rule: the candidate's log must be at least as up to date as the voter's. `None` is an empty log.
+        let is_up_to_date = match (last_entry, self.log.last_entry_id()) {
+            (_, None) => true,
+            (None, Some(_)) => false,
+            (Some(theirs), Some(ours)) => (theirs.epoch, theirs.index) >= (ours.epoch, ours.index),
+        };
         if is_up_to_date && self.log.hard_state().vote.is_none() {
             self.persist_vote(self.epoch(), Some(candidate));
             self.schedule_election(self.election_timeout);
@@ -206,6 +211,7 @@ impl Member {
         }
         if votes.len() >= majority {
             self.state = State::Leader { first_index: self.log.end_index(), ends: SortedMap::new() };
+            // The epoch's first entry is empty. Committing it also commits the entries of earlier epochs.
             self.append(Bytes::new());
         }
     }
@@ -229,8 +235,10 @@ impl Member {
         let known_end = ends.get(&member).copied().unwrap_or(Offset::ZERO);
         ends.insert(member, end.max(known_end));
         let holders = voters.iter().filter(|voter| ends.get(&voter.node_id).is_some_and(|other| *other >= end));
+        let is_on_majority = holders.count() >= majority;
         // Entries of earlier epochs are committed only together with one of this epoch.
-        if holders.count() >= majority && end > *first_index && end > self.high_watermark {
+        let includes_own_epoch = end > *first_index;
+        if is_on_majority && includes_own_epoch && end > self.high_watermark {
             self.commit(end);
             self.set_leader(Some(self.local.node_id));
             self.replicate();
@@ -355,7 +363,9 @@ impl MetadataQuorum for Member {
     }
 
     fn on_synced(&mut self, seq: PersistSeq) {
-        self.awaited_sync = self.awaited_sync.filter(|awaited| *awaited > seq);
+        if self.awaited_sync.is_some_and(|awaited| awaited <= seq) {
+            self.awaited_sync = None;
+        }
     }
 
     fn on_storage_error(&mut self, cause: Error) {
@@ -382,6 +392,7 @@ impl MetadataQuorum for Member {
     fn status(&self) -> QuorumStatus {
         let (role, error) = match &self.state {
             State::Stopped(cause) => (Role::Stopped, Some(cause.clone())),
+            // An elected leader counts as a candidate until it has committed an entry, which sets `self.leader`.
             State::Leader { .. } if self.leader.is_some() => (Role::Leader, None),
             State::Leader { .. } | State::Candidate { .. } => (Role::Candidate, None),
             State::Follower if self.is_voter(self.local) => (Role::Follower, None),

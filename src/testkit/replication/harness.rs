@@ -110,12 +110,20 @@ struct Response {
     is_prefix: bool,
 }
 
-/// An ISR change that a leader has requested. `outcome` is set once the controller has handled it.
+/// An ISR change that a leader has requested.
 struct Proposal {
     change: IsrChange,
+    /// `None` until the controller has handled the change.
     outcome: Option<IsrOutcome>,
-    /// Whether the leader is still waiting for the outcome.
+    /// Whether the leader is still waiting for the outcome. After a timeout it is not, although the controller may
+    /// still handle the change.
     is_awaited: bool,
+}
+
+impl Proposal {
+    const fn is_unhandled(&self) -> bool {
+        self.outcome.is_none()
+    }
 }
 
 impl<'a> Harness<'a> {
@@ -188,7 +196,7 @@ impl<'a> Harness<'a> {
             Step::TimeOut => self.time_out_proposal(),
             Step::Wait(duration) => self.wait(duration),
         }
-        self.proposals.retain(|proposal| proposal.is_awaited || proposal.outcome.is_none());
+        self.proposals.retain(|proposal| proposal.is_awaited || proposal.is_unhandled());
     }
 
     fn append(&mut self, node: usize) {
@@ -231,7 +239,7 @@ impl<'a> Harness<'a> {
     }
 
     fn alter_partition(&mut self, index: usize) {
-        let mut unhandled = self.proposals.iter_mut().filter(|proposal| proposal.outcome.is_none());
+        let mut unhandled = self.proposals.iter_mut().filter(|proposal| proposal.is_unhandled());
         if let Some(proposal) = unhandled.nth(index) {
             let outcome = self.controller.alter_partition(&proposal.change);
             proposal.outcome = Some(outcome);
@@ -302,6 +310,7 @@ impl<'a> Harness<'a> {
         let assigned = state.replicas.iter().filter(|id| members.contains(id)).count();
         let is_valid = members.contains(&leader) && assigned == members.len();
         self.check(is_valid, 2, "a proposed ISR lacks the leader, or has a duplicate or unassigned member");
+        // A new member must have all committed records, but only if the controller would accept the change now.
         if self.controller.check(change) == IsrOutcome::Accepted {
             let is_safe = members.iter().all(|id| state.isr.contains(id) || self.has_committed_records(*id));
             self.check(is_safe, 2, "a committed record is not durable on a proposed member");
@@ -355,6 +364,8 @@ impl<'a> Harness<'a> {
             return;
         }
         let Some(leader) = self.leader_of(node) else { return };
+        // The leader serves a repeated fetch from its session, without asking the protocol, unless the leader has
+        // deleted the requested offset since.
         let is_retained = position.offset >= self.replicas[leader].log.view().log_start_offset;
         let is_in_session = is_retained && self.replicas[node].session == Some(fetch);
         let decision = if is_in_session { FetchDecision::Serve } else { self.receive_fetch(leader, &fetch) };
@@ -418,6 +429,7 @@ impl<'a> Harness<'a> {
             FollowerAction::Truncate { offset } => self.truncate(node, offset),
             FollowerAction::Restart { offset } => {
                 self.check(offset <= header.log_start_offset, 3, "a follower skipped records that the leader has");
+                // Truncating first checks that the discarded log has no committed record that the leader still has.
                 self.truncate(node, Offset::ZERO);
                 self.replicas[node].log = ModelLog::starting_at(offset);
             }
