@@ -20,6 +20,10 @@
 //!   learns that the bytes may be loaned.
 //! - `loaned_end` is lowered only when no reader holds the current map and no earlier map is alive.
 //!
+//! For example, `stable_end` is 100, a reader asks for the bytes up to 80, and the writer wants to truncate to 50. If
+//! the reader raises `loaned_end` to 80 first, the writer sees that, and does not truncate in place while the loan may
+//! exist. If the writer checks `loaned_end` first, the reader then finds `stable_end` at 50, and gets no loan.
+//!
 //! If the affected bytes may be loaned, the writer switches to a copy of the file with a new extent
 //! ([`MmapSlot::replace`]). The old extent keeps its lowered `stable_end`, so a reader that already holds the old map
 //! cannot borrow truncated bytes.
@@ -122,7 +126,8 @@ impl<M> MmapLoan<M> {
         self.mapping.map()
     }
 
-    /// Returns how many bytes of the map can be loaned. This excludes the preallocated end of the file.
+    /// Returns how many bytes of the map can be loaned. This excludes the preallocated end of the file. It always
+    /// includes this loan, even if the writer has lowered `stable_end` since the loan was granted.
     #[cfg(target_os = "linux")]
     pub(super) fn mapped_stable_len(&self) -> u64 {
         self.mapping.extent.stable_end().max(self.range.end).min(self.mapping.len)
@@ -220,7 +225,8 @@ impl<M> MmapSlot<M> {
         if loaned_end <= position {
             return true;
         }
-        // `loaned_end` can be lowered if no reader holds any map.
+        // Dropping a loan does not lower `loaned_end`, so the loans beyond `position` may have ended. Each loan holds
+        // its map, so they have ended if no reader holds the current map, and no earlier map is alive.
         let mut state = self.state.write();
         let is_held_by_reader = state.map.as_mut().is_some_and(|map| Arc::get_mut(map).is_none());
         if is_held_by_reader {
@@ -228,7 +234,8 @@ impl<M> MmapSlot<M> {
         }
         let maps_in_slot = u64::from(state.map.is_some());
         let has_earlier_maps = extent.map_count.load(Ordering::Acquire) != maps_in_slot;
-        // Look for a fork last, because a reader can fork just before it drops its loan.
+        // Look for a fork last. Otherwise, a reader could fork after that check, and drop its loan before the checks of
+        // the maps. All checks would pass, although the child still has the loan.
         if has_earlier_maps || has_forked() {
             return false;
         }

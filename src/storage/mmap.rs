@@ -140,6 +140,7 @@ impl AppendMap {
             compiler_fence(Ordering::Release);
             index += piece.len();
         };
+        // Of 35 bytes, for example, this copies the first 3 one at a time, and then two pieces of 16.
         let (first_bytes, pieces) = bytes.as_rchunks::<16>();
         for byte in first_bytes {
             copy(&[*byte]);
@@ -394,6 +395,7 @@ fn is_resident(loan: &MmapLoan<FileMap>) -> bool {
     let Range { start, end } = loan.range();
     let pages = map.clamp_to_map(start) / page_bytes..map.clamp_to_map(end).div_ceil(page_bytes);
     let file_pages = map.clamp_to_map(loan.mapped_stable_len()).div_ceil(page_bytes);
+    // `residency` reuses recent answers of the kernel, and calls the closure only if it needs a new one.
     map.residency.contains(pages, file_pages, |first_page, states| {
         let address = map.raw.as_mut_ptr().wrapping_add(first_page * page_bytes);
         // SAFETY: the call does not access the pages, and `states` has one byte for each of them.
@@ -445,7 +447,8 @@ impl ForkMark {
 
     /// Returns whether another process may have a copy of the values that were created after the mark.
     pub(super) fn has_forked_since(self) -> bool {
-        // Comparing started with finished forks also counts a fork that was in progress when the mark was made.
+        // Comparing started with finished forks also counts a fork that was in progress when the mark was made. If 3
+        // forks had started and 2 had finished, the mark holds 2, so the third fork counts.
         STARTED_FORKS.load(Ordering::SeqCst) != self.finished_forks
     }
 

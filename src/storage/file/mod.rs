@@ -243,9 +243,11 @@ impl FileStorage {
     pub(crate) fn restrict(&self, copy: &Path, source: Option<&Path>) -> io::Result<()> {
         let location = self.resolver.resolve(copy)?;
         let source = source.map(|source| self.resolver.resolve(source)).transpose()?;
-        // `denied_in` returns `Some` only for a locked directory.
+        let has_file_mode = self.creation_mode.is_exact();
+        // For a locked directory, the resolver remembers the classes of users (group, others) that earlier calls have
+        // denied access to its entries. For any other path, `denied_in` returns `None`.
         if let Some(already_denied) = self.resolver.denied_in(copy)
-            && !self.creation_mode.is_exact()
+            && !has_file_mode
         {
             let restrict = || platform::restrict_entries(&location, source.as_ref(), already_denied);
             let denied = retry_with_eviction(&self.pool, restrict)?;
@@ -289,6 +291,7 @@ impl FileStorage {
         self
     }
 
+    /// Chooses the optimizations that both the settings and the file's file system allow.
     fn access_methods(&self, opened: &OpenedFile) -> AccessMethods {
         let device = opened.metadata.id.device;
         let file_system = *self.file_systems.lock().entry(device).or_insert_with(|| FileSystem::of(&opened.file));
@@ -545,6 +548,8 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
 }
 
 /// Writes a synced copy of the first `len` bytes of `file` to `target`.
+///
+/// Returns the open copy, its attributes, and the lock that tells other handles that the copy is being written.
 fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo, RangeLocks)> {
     const BLOCK_BYTES: u64 = 256 << 10;
     // An interrupted copy may have left a file here. Do not reuse it, because it may have been linked to since.

@@ -4,6 +4,9 @@
 //! store of the current tick. The queue is reordered only on eviction: files used since they were enqueued move to the
 //! back, and the first unused file is closed.
 //!
+//! For example, file A is opened at tick 1, file B is opened at tick 2, and then A is read. A's last use (2) is later
+//! than the tick at which it was enqueued (1), so an eviction moves A to the back and closes B.
+//!
 //! A dirty file (one with unsynced writes) is never closed, because a later writeback error could go unreported. If no
 //! clean file can be closed, the least recently used dirty file is synced first.
 //!
@@ -247,6 +250,7 @@ impl DescriptorPool {
         false
     }
 
+    /// Removes the entry with the lowest `enqueued_at`, wherever it is in the queue.
     fn take_oldest(&self) -> Option<QueueEntry> {
         let mut queue = self.queue.lock();
         let mut oldest = 0;

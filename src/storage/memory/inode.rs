@@ -76,6 +76,7 @@ impl Inode {
 
     pub(super) fn sync(&mut self) {
         if self.has_failed_sync {
+            // Copying `content` would also persist the bytes that the failed sync has lost.
             for unsynced in self.unsynced.drain(..) {
                 unsynced.change.apply(&mut self.durable);
             }
@@ -161,6 +162,10 @@ impl Change {
 
     /// Applies random parts of the change. The file's new length is chosen independently of those parts, and any bytes
     /// beyond that length are dropped.
+    ///
+    /// For example, a torn write of the bytes 100..150 to a file of 100 bytes leaves a length from 100 to 150. Below
+    /// that length, the bytes of the write that did not survive are zeros. A torn truncation leaves a length between
+    /// the requested and the old one.
     fn apply_torn(&self, content: &mut Content, outcomes: &mut CrashOutcomes) {
         let written = match self {
             Self::Truncate(len) => {

@@ -43,7 +43,8 @@ pub(super) enum HandleState {
     Open,
     /// `release` was called, so `FileStorage` would have no descriptor.
     Released,
-    /// Used again after a release. It counts as open under the rules of Windows, but holds no disk space.
+    /// Used again after a release. Under the rules of Windows, it keeps the file from being replaced, as `Open` does.
+    /// Unlike `Open`, it does not keep the disk space of a removed file in use.
     Reopened,
 }
 
@@ -75,6 +76,7 @@ pub(super) struct SimulatedMachine {
     gc_threshold: usize,
     pub(super) handles: SortedMap<u64, Handle>,
     next_handle: u64,
+    /// Whether, as on Windows, an open file cannot be replaced, and a deleted file keeps its name until it is closed.
     pub(super) has_windows_rules: bool,
     /// The files that are deleted, but keep their names while they are open.
     pub(super) pending_deletions: Vec<Arc<str>>,
@@ -146,10 +148,14 @@ impl SimulatedMachine {
 
     /// Returns the state that a new process would see.
     fn next_process(&self) -> Self {
-        let run_state = if self.run_state == RunState::PowerLost { RunState::PowerLost } else { RunState::Running };
+        let run_state = match self.run_state {
+            RunState::Running | RunState::Killed => RunState::Running,
+            RunState::PowerLost => RunState::PowerLost,
+        };
         let mut next = Self { run_state, handles: SortedMap::new(), locks: SortedMap::new(), ..self.clone() };
         next.faults = FaultInjector::default();
         if run_state == RunState::Running {
+            // The old process's handles are closed, so the deleted files that they kept open now lose their names.
             next.finish_deletions();
         }
         next.collect_garbage();

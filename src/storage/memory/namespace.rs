@@ -73,6 +73,9 @@ impl Namespace {
 
     /// Simulates a sync of `directory`. A change becomes durable if this was the last of its directories to be synced.
     /// Earlier changes to the same paths become durable with it.
+    ///
+    /// For example, `a/x` is renamed to `b/x`, and then `b/x` is renamed to `b/y`. A sync of `b` makes the second
+    /// rename durable. The first one also affects `b/x`, so it becomes durable too, although `a` was not synced.
     pub(super) fn sync(&mut self, directory: &str) {
         // Visit the newest change first. `required_paths` collects the paths of the changes that become durable, so
         // that the earlier changes to those paths are selected too.
@@ -85,6 +88,7 @@ impl Namespace {
                 persisted.push(index);
             }
         }
+        // The indexes descend. Apply the oldest change first, but remove the newest first, so that no index shifts.
         for index in persisted.iter().rev() {
             self.durable.apply(&self.unsynced[*index].change);
         }

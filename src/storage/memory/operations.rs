@@ -3,6 +3,9 @@
 //! Each operation gets a number, which fault injection uses. The number is assigned before the operation is validated,
 //! so failed calls count too. State changes come after everything that can fail, except for partial writes and failed
 //! syncs.
+//!
+//! If `has_windows_rules` is set, an open file cannot be replaced, and a deleted file keeps its name until it is
+//! closed. Removing an open file then first renames it to a unique name that listings omit: a *pending removal*.
 
 use std::io;
 use std::ops::Range;
@@ -101,6 +104,7 @@ impl SimulatedMachine {
             entries.push(DirEntry { name: name.to_owned(), len, is_directory: node == Node::Directory });
         }
         if self.has_windows_rules {
+            // Keep only the entries that are not pending removals.
             let names = pending_removals::list(self, Path::new(directory))?;
             entries.retain(|entry| names.binary_search_by(|name| name.as_os_str().cmp(entry.name.as_ref())).is_ok());
         }
@@ -285,12 +289,14 @@ impl SimulatedMachine {
             return Ok(());
         }
         let current_len = self.inode_len(inode);
+        // An injected full disk fails every write that grows the file, regardless of the disk's capacity.
         if self.faults.is_disk_full && range.end > current_len {
             let failure = self.faults.no_space(operation);
             self.write_partially(inode, &change, range, failure.fault);
             return Err(failure.to_io_error());
         }
-        // If the write needs more blocks than are free, write the part that fits and then fail.
+        // If the write needs more blocks than are free, write the part that fits and then fail. For example, a file of
+        // 4,000 bytes has one block of 4,096. If no block is free, an append of 500 bytes writes the first 96.
         let allocated = current_len.next_multiple_of(BLOCK_BYTES);
         if range.end > allocated
             && let Err(error) = self.check_free(range.end - allocated, operation)
@@ -399,7 +405,9 @@ impl SimulatedMachine {
         self.finish_replacement(handle)
     }
 
-    /// Syncs the directory if the handle has replaced its file since it last did so.
+    /// Syncs the directory if the handle has replaced its file with a copy, and that replacement is not durable yet.
+    ///
+    /// Each modification and sync calls this first, because a crash could otherwise bring the original file back.
     fn finish_replacement(&mut self, handle: u64) -> io::Result<()> {
         let Handle { path, needs_directory_sync, .. } = self.use_handle(handle)?;
         if needs_directory_sync {

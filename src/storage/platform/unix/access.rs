@@ -265,9 +265,11 @@ fn classes_to_deny(
     // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
     // too, because they already keep those users from reaching the copy.
     //
-    // Ending the walk at the copy's directory only saves system calls: that directory and all higher ones are above the
-    // copy, and would be skipped. The shortcut is for the frequent case of a file that is copied within its directory,
-    // where the walk ends at its first step. The result does not depend on it.
+    // For example, `/home/a` has the mode 0o700, so only its owner can read `/home/a/log/x`, whatever mode that file
+    // has. A copy at `/backup/x` must deny the group and others. A copy at `/home/a/backup/x` need not.
+    //
+    // The copy's directory and all higher ones would be skipped, so for files the walk ends there. This saves system
+    // calls in the frequent case of a file that is copied within its directory.
     let are_files = !source_status.is_directory && !copy_status.is_directory;
     let copy_directory = if are_files { Some(copy.parent().id()?) } else { None };
     let is_above_copy = |id| ancestors(copy, copy_status, None).iter().any(|ancestor| ancestor.id == id);
@@ -298,6 +300,9 @@ fn denied_by_source(source: &Location, source_status: &Status, copy: &Status) ->
 }
 
 /// Returns the classes of `copy` in which some user may lack `access` to `source`.
+///
+/// For example, a source with the mode 0o640 denies reading to others. If the copy has the same group, only others are
+/// returned. If it has another group, that group is returned too.
 fn denied_classes(access: Access, source: &Status, copy: &Status) -> Classes {
     match Classes::lacking(access, source.mode) {
         Classes::NONE => Classes::NONE,

@@ -106,7 +106,8 @@ impl Location {
             rustix::io::retry_on_intr(|| rustix::fs::openat(self.start(), &self.path, flags, to_mode(mode)))
         };
         // Without `NONBLOCK`, opening a named pipe would wait for a writer. The flag does not affect a regular file,
-        // unless a file server has a lease on it.
+        // unless a file server has a lease on it. The call then fails with `WOULDBLOCK`, and is repeated without the
+        // flag, so that it waits for the lease to end.
         let descriptor = match open(flags | OFlags::NONBLOCK) {
             Err(rustix::io::Errno::WOULDBLOCK) => open(flags)?,
             result => result?,

@@ -72,7 +72,8 @@ impl Location {
         Self { path: directory.path.clone() }.join(path)
     }
 
-    /// A `..` leads to the parent of a link's target, as on Unix. Windows would only drop the link's name.
+    /// Appends `name`, and resolves links before each `..`, as Unix does. If `a/link` points to `b/c`, then `a/link/..`
+    /// is `b`. Windows itself would only drop the link's name, and arrive at `a`.
     pub(crate) fn join(&self, name: impl AsRef<Path>) -> Self {
         let mut path = self.path.clone();
         for component in name.as_ref().components() {
@@ -188,7 +189,8 @@ impl Location {
         }
     }
 
-    /// Replaces `to` atomically. If it is open, and the file system cannot replace it then, waits until it is closed.
+    /// Replaces `to` atomically. Some file systems cannot replace an open file. On those, this waits for up to
+    /// [`MAX_WAIT`] until `to` is closed.
     pub(crate) fn rename(&self, to: &Self) -> io::Result<()> {
         if to.path.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -206,7 +208,8 @@ impl Location {
         call(&target, || fs::hard_link(&target, &to.path))
     }
 
-    /// Returns the attributes, following a symlink. Those in the directory's listing lag behind while a file is open.
+    /// Returns the attributes, following a symlink. This opens the file, because the attributes in the directory's
+    /// listing can be out of date while the file is open.
     pub(crate) fn status(&self) -> io::Result<Status> {
         let metadata = self.open_any(FILE_READ_ATTRIBUTES)?.metadata()?;
         Ok(Status { is_directory: metadata.is_dir(), len: metadata.len(), modified: metadata.modified()?.into() })

@@ -1,4 +1,4 @@
-//! Windows.
+//! The file system calls of Windows, with the same interface as those of Unix.
 //!
 //! | Rule of Windows | Consequence |
 //! |---|---|
@@ -165,8 +165,8 @@ pub(crate) fn write_vectored_at(file: &fs::File, slices: &[IoSlice<'_>], positio
     file.seek_write(first, position)
 }
 
-/// Flushes through a second handle if possible. `file` may lack write access. Windows also runs the calls on one handle
-/// one at a time, so reads and writes would wait for the flush.
+/// Flushes through a second handle if possible, for two reasons. A flush needs write access, which `file` may lack.
+/// Windows also runs the calls on one handle one at a time, so reads and writes on `file` would wait for the flush.
 pub(crate) fn sync_data(file: &fs::File) -> io::Result<()> {
     match win32::reopen_for_writing(file) {
         Ok(second) => second.sync_data(),
@@ -182,8 +182,10 @@ pub(crate) const fn address_space_limit() -> Option<u64> {
     None
 }
 
-/// Combines the number of boots with the time at which this boot recorded the processors, in a part of the registry
-/// that exists only in memory. The number alone could repeat after a power loss, and the time with a broken clock.
+/// Returns an id that consists of the number of boots and the time of this boot.
+///
+/// The time is that of the registry key that lists the processors. That key exists only in memory, so each boot writes
+/// it again. The number alone could repeat after a power loss, and the time alone could repeat with a broken clock.
 pub(crate) fn boot_id() -> Option<String> {
     static BOOT_ID: OnceLock<Option<String>> = OnceLock::new();
     BOOT_ID.get_or_init(read_boot_id).clone()
