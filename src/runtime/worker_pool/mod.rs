@@ -1,9 +1,11 @@
 //! Threads that start on demand, and run the jobs of one [`Speed`]. [`state`] decides what each thread does next.
 //!
 //! Waking a thread costs more than a small append. One worker therefore takes all jobs for as long as it keeps up, and
-//! then polls the tasks that they have woken. Meanwhile one idle thread *watches*: it wakes every millisecond, and
-//! starts to take jobs too if work has waited too long. A job can also block without warning. The pool grows beyond its
-//! size if all running jobs have blocked, or to replace a job that has run for 100 ms.
+//! then polls the *tasks*, the node's futures, that those jobs have woken. Meanwhile one idle thread *watches*: it
+//! wakes every millisecond, and starts to take jobs too if work has waited too long.
+//!
+//! The pool's *size* is the number of jobs that it normally runs at once. A job can block without warning, so the pool
+//! exceeds its size if all running jobs have blocked, or to replace a job that has run for 100 ms.
 //!
 //! Also to save wake-ups, the workers of the fast pool take turns as the *network thread*, which receives the frames of
 //! other nodes (the leader/followers pattern). The network thread may give up that role to run the jobs that the frames
@@ -48,8 +50,10 @@ pub(crate) enum Speed {
 
 /// A queue whose jobs run one at a time.
 pub(super) trait SerialJobs: Send + Sync {
-    /// Runs the oldest job. `elapsed` returns the time since this call. If there are more jobs, returns the speed with
-    /// which the caller must schedule the queue again.
+    /// Runs the oldest job. If there are more jobs, returns the speed with which the caller must schedule the queue
+    /// again.
+    ///
+    /// `elapsed` returns the duration of the job. Only its first call reads the clock, so call it after the job.
     fn run_next(&self, elapsed: &dyn Fn() -> Duration) -> Option<Speed>;
 
     fn size_class(&self) -> SizeClass {
@@ -191,6 +195,8 @@ impl WorkerPool {
 
     /// Handles the next frames. Returns with the lock held.
     fn receive_frames(&self, host: &dyn WorkerHost) -> MutexGuard<'_, PoolState<Queue>> {
+        // Only the handling of frames counts as a running job, not the wait for them. `start` stays `None` if no frame
+        // arrives.
         let mut start = None;
         host.receive_frames(&mut || {
             let now = (self.now)();

@@ -12,6 +12,10 @@
 //! millisecond in the fast pool, or its first 100 ms in the others. After that it is *blocked*, and another job may
 //! start if no job is active. After [`STALLED_AFTER`] it is also *stalled*, and no longer counts towards the pool's
 //! size.
+//!
+//! Suppose that a fast pool of size 2 has started two jobs at time 0, and that both wait for the disk. A third job
+//! waits until 1 ms, when both are blocked, and then starts although the pool is full. A fourth waits until the third
+//! has ended or is blocked too. From 100 ms on, the first two are stalled, and the pool again has room for two others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,7 +185,7 @@ impl<J> PoolState<J> {
             self.threads -= 1;
             return None;
         }
-        let needs_network_thread = self.network_unattended_since.is_some();
+        let needs_network_thread = self.needs_network_thread();
         let step = match role {
             // An idle thread stays out while the others keep up. If they do not, frames come before jobs.
             Role::Idle | Role::Surplus if !self.needs_another_worker(now) => self.begin_wait(signal, now),
@@ -222,8 +226,7 @@ impl<J> PoolState<J> {
         }
     }
 
-    /// Queues the work that follows from a job. Its tasks are polled after the waiting jobs of its size class, so that
-    /// one message carries the results of all of them. After a long job, the tasks come first.
+    /// Queues the work that follows from a job: a poll of the tasks that it has woken, and the next job of its queue.
     pub(super) fn end_job(&mut self, start: MonotonicTime, result: JobResult<J>) {
         self.end_work(start);
         if self.is_closed {
@@ -231,17 +234,28 @@ impl<J> PoolState<J> {
         }
         let size_class = result.size_class;
         if result.has_woken_tasks {
-            if result.duration >= WATCH_INTERVAL {
-                self.ready.class_mut(size_class).push_front((Work::PollTasks(size_class), start));
-            } else if !self.queued_polls.contains(&size_class) {
-                self.ready.class_mut(size_class).push_back((Work::PollTasks(size_class), start.after(result.duration)));
-            }
-            if !self.queued_polls.contains(&size_class) {
-                self.queued_polls.push(size_class);
-            }
+            self.queue_poll(size_class, start, result.duration);
         }
         if let Some(job) = result.next {
             self.ready.class_mut(size_class).push_back((Work::Job(job), start));
+        }
+    }
+
+    /// Queues a poll of the tasks that a job has woken.
+    ///
+    /// After a short job, the poll goes behind the waiting jobs of its size class. One poll then serves all of those
+    /// jobs, and one message carries all of their results. After a long job, the poll goes to the front.
+    fn queue_poll(&mut self, size_class: SizeClass, job_start: MonotonicTime, job_duration: Duration) {
+        let is_queued = self.queued_polls.contains(&size_class);
+        let was_long = job_duration >= WATCH_INTERVAL;
+        let poll = Work::PollTasks(size_class);
+        if was_long {
+            self.ready.class_mut(size_class).push_front((poll, job_start));
+        } else if !is_queued {
+            self.ready.class_mut(size_class).push_back((poll, job_start.after(job_duration)));
+        }
+        if !is_queued {
+            self.queued_polls.push(size_class);
         }
     }
 
@@ -253,13 +267,17 @@ impl<J> PoolState<J> {
     pub(super) fn end_sleep(&mut self, signal: &Arc<Signal>) {
         match self.idle.iter().rposition(|idle| Arc::ptr_eq(idle, signal)) {
             Some(index) => drop(self.idle.remove(index)),
-            // The thread was recruited.
+            // `recruit` has removed the signal from `idle`, and has counted the thread as arriving.
             None => self.arriving -= 1,
         }
     }
 
     fn has_waiting_work(&self) -> bool {
-        !self.ready.is_empty() || self.network_unattended_since.is_some()
+        !self.ready.is_empty() || self.needs_network_thread()
+    }
+
+    const fn needs_network_thread(&self) -> bool {
+        self.network_unattended_since.is_some()
     }
 
     /// Returns the number of running jobs that are not blocked.
