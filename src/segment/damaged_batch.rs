@@ -72,7 +72,10 @@ impl DamagedBatch {
         self.position + LOG_OVERHEAD + u64::from(self.length())
     }
 
-    /// Finds the end of the batch. The search for a position at which the checksum matches stops at byte `limit`.
+    /// Finds the end of the batch, whose base offset should be `expected`. The search for a position at which the
+    /// checksum matches stops at byte `limit`.
+    ///
+    /// The batch is *intact up to* a position if its checksum matches and its records are valid when it ends there.
     pub(super) fn end(
         &self,
         cursor: &mut BatchCursor<'_>,
@@ -128,8 +131,9 @@ impl DamagedBatch {
         if written_end >= declared_end || BatchHeader::parse(&self.header).is_err() {
             return Ok(false);
         }
-        // The batch may be complete, with a length field that is too large.
+        // The batch may be complete, with a length field that is too large. Collect the other ends that it could have.
         let other_ends = match self.end_of_records(cursor)? {
+            // Data follows the last record, so the write did not stop inside the records.
             Some(end) if end < written_end => return Ok(false),
             Some(end) => vec![end],
             None if self.is_compressed() => self.ends_matching_checksum(cursor, declared_end)?,
@@ -140,6 +144,7 @@ impl DamagedBatch {
                 return Ok(false);
             }
         }
+        // The file ends inside the batch.
         if declared_end > cursor.end() {
             return Ok(true);
         }
@@ -153,8 +158,11 @@ impl DamagedBatch {
         if mismatch == 0 {
             return Ok(false);
         }
-        // A CRC is linear. Running it backwards from the mismatch, over the length of the zeros, yields the bits that
-        // would have to differ there. With fewer than four zeros, those bits must fit into the zeros.
+        // A CRC is linear. Running it backwards from the mismatch, over the length of the zeros, therefore yields the
+        // 32 bits that would have to change from the first zero onwards, for the checksum to match.
+        //
+        // Suppose that the batch ends in two zeros. A `difference` of 0x0000_0741 means that the bytes 0x41 and 0x07
+        // are missing there. A `difference` of 0x0003_0741 would need a third byte, so missing bytes cannot explain it.
         let zero_bits = (zeros.end - zeros.start) * 8;
         let difference = (0..zero_bits).fold(mismatch, |crc, _| unshift(crc));
         if zero_bits < u32::BITS.into() {
@@ -178,6 +186,7 @@ impl DamagedBatch {
         let position = match flipped {
             FlippedBit::InChecksum => {
                 checksum ^= mismatch;
+                // The checksum is big-endian, and directly precedes the bytes that it covers.
                 self.checksummed_start() - 1 - u64::from(mismatch.trailing_zeros() / 8)
             }
             FlippedBit::InData { index } => {
@@ -223,11 +232,13 @@ impl DamagedBatch {
                 return Ok(end == declared_end && self.lacks_base_offset(expected));
             }
         }
+        // The file ends inside the batch.
         if declared_end > cursor.end() {
             return Ok(true);
         }
         let mismatch = self.checksum_mismatch(cursor, declared_end)?;
-        Ok(self.find_flipped_byte(cursor, mismatch)?.is_none())
+        let has_flipped_bit = self.find_flipped_byte(cursor, mismatch)?.is_some();
+        Ok(!has_flipped_bit)
     }
 
     /// Returns whether a batch with offsets above `expected` seems to start before `written_end`. Such a header may be
@@ -319,7 +330,8 @@ impl DamagedBatch {
         let Some(distance) = next.base_offset().0.checked_sub(self.base_offset().0) else { return Ok(false) };
         // Either the last offset delta or the record count may be the damaged field.
         let counts = [u64::from(self.last_offset_delta()) + 1, self.record_count().into()];
-        Ok(counts.into_iter().any(|count| distance == count || (distance > count && !validator.contiguous)))
+        let allows_gaps = !validator.contiguous;
+        Ok(counts.into_iter().any(|count| distance == count || (distance > count && allows_gaps)))
     }
 
     fn has_base_offset(&self, expected: ExpectedOffset) -> bool {

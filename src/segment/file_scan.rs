@@ -377,6 +377,7 @@ impl<'a> FileScan<'a> {
         let index = self.index_entries()?;
         let batch_end = find_end(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)?;
         let mut scan = self.without_buffer();
+        // The corrupt batch has taken at least one offset.
         scan.move_to(batch_end.position(), ExpectedOffset::at_least(self.next_offset().plus(1)));
         scan.follows_corruption = true;
         let mut end = None;
@@ -398,7 +399,9 @@ impl<'a> FileScan<'a> {
         let is_unknown = found_end < position + HEADER_BYTES as u64;
         let end = if is_unknown { batch.declared_end() } else { found_end };
         let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
-        Ok((written_end..=self.remaining.end).contains(&end))
+        let has_full_length = end <= self.remaining.end;
+        let only_zeros_follow = written_end <= end;
+        Ok(has_full_length && only_zeros_follow)
     }
 
     /// Returns the unchecked entries of the offset index.
@@ -440,13 +443,7 @@ impl<'a> FileScan<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        let mut validator = self.validator;
-        // The validator limits the distance from the segment's base offset. To lift that limit, give it the batch's own
-        // base offset instead. If the next batch goes back to a lower offset, the high offset may be corrupt, so the
-        // limit stays.
-        if self.allows_overflow && self.successor(&header)? != Successor::Contradicts {
-            validator.base_offset = header.base_offset();
-        }
+        let validator = self.validator_for(&header)?;
         let header = match self.cursor.verify_with_lookahead(position, &validator, self.expected)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
@@ -460,6 +457,20 @@ impl<'a> FileScan<'a> {
             return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }));
         }
         Ok(Ok(header))
+    }
+
+    /// Returns the validator for the next batch, which has `header`.
+    ///
+    /// A validator rejects offsets more than 2^31 − 1 above its base offset. To [allow](Self::allow_overflow) them, it
+    /// gets the batch's own base offset instead of the segment's. If the following batch goes back to a lower offset,
+    /// however, the high offset may be corrupt, so the limit stays.
+    #[inline]
+    fn validator_for(&mut self, header: &BatchHeader) -> io::Result<BatchValidator<'a>> {
+        let mut validator = self.validator;
+        if self.allows_overflow && self.successor(header)? != Successor::Contradicts {
+            validator.base_offset = header.base_offset();
+        }
+        Ok(validator)
     }
 
     /// Returns whether the records of the next batch extend past the length in its `header`. The checksum does not rule
@@ -486,13 +497,15 @@ impl<'a> FileScan<'a> {
     }
 
     /// Returns whether the next batch follows a gap in the offsets, and `synced_offset` lies inside that gap or inside
-    /// the batch.
+    /// the batch. No batch would then end at `synced_offset`, although the log once ended there.
     fn skips_synced_offset(&self, header: &BatchHeader) -> bool {
+        if self.follows_corruption {
+            // A batch in the skipped bytes may have ended at `synced_offset`.
+            return false;
+        }
         let previous_end = self.expected.offset;
-        !self.follows_corruption
-            && previous_end < header.base_offset()
-            && previous_end < self.synced_offset
-            && self.synced_offset < header.next_offset()
+        let follows_gap = previous_end < header.base_offset();
+        follows_gap && previous_end < self.synced_offset && self.synced_offset < header.next_offset()
     }
 }
 

@@ -91,6 +91,7 @@ pub(crate) struct SegmentFiles {
     offset_index: IndexSlot,
     time_index: IndexSlot,
     txn_index: IndexSlot,
+    /// Records each use of the files, so that those of an idle segment can be closed.
     pub(super) usage: Usage,
     max_index_bytes: u64,
     /// A counter that is incremented whenever the transaction index needs another sync.
@@ -380,6 +381,7 @@ impl SegmentFiles {
         Ok(())
     }
 
+    /// Returns the place of an index's handle, or `None` for the `.log`, whose handle is `self.log`.
     fn index_slot(&self, kind: FileKind) -> Option<&IndexSlot> {
         match kind {
             FileKind::Log => None,
@@ -397,13 +399,13 @@ impl SegmentFiles {
     /// segment's aborted records would then look committed.
     pub(super) fn mark_deleted(&self, serial: u64, deletion: Deletion) -> Result<()> {
         let open_error = |error| self.io_error("open", FileKind::TxnIndex, error);
-        let needs_txn_index = match deletion {
+        let renames_txn_index_last = match deletion {
             Deletion::Recorded => false,
             Deletion::Unrecorded => self.open_index(FileKind::TxnIndex).map_err(open_error)?.is_some(),
         };
         let mut state = self.state.lock();
         let to = FileState::Deleted(serial);
-        if needs_txn_index {
+        if renames_txn_index_last {
             self.rename_or_remove(&[FileKind::TimeIndex, FileKind::OffsetIndex, FileKind::Log], to)?;
             self.sync_directory().map_err(|error| Error::io(Error::SYNC, &self.directory, error))?;
             self.rename_or_remove(&[FileKind::TxnIndex], to)?;
@@ -417,6 +419,7 @@ impl SegmentFiles {
         Ok(())
     }
 
+    /// Renames the live files of the given kinds, in that order. On a full disk, may remove them instead.
     fn rename_or_remove(&self, kinds: &[FileKind], to: FileState) -> Result<()> {
         for &kind in kinds {
             // An earlier attempt may already have renamed some files.

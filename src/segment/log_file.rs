@@ -47,6 +47,7 @@ pub(super) struct LogFile {
     writeback_position: AtomicU64,
     /// See [`Self::mark_corrupt`].
     is_corrupt: AtomicBool,
+    /// How far a read of a single batch reads beyond the position at which it expects the batch to end.
     pub(super) lookup_margin: LookupMargin,
 }
 
@@ -108,7 +109,7 @@ impl LogFile {
         self.size.store(size, Ordering::Release);
     }
 
-    /// Returns the bytes that are ready for [`Self::continue_writeback`].
+    /// Returns the bytes that are ready for [`Self::continue_writeback`], or `None` if there are none.
     pub(super) fn writeback_range(&self) -> Option<Range<u64>> {
         let start = self.writeback_position.load(Ordering::Relaxed);
         let end = self.size() / WRITEBACK_BYTES * WRITEBACK_BYTES;
@@ -153,6 +154,7 @@ impl LogFile {
     ) -> Result<HeaderSearch> {
         let mut scan = self.scan(start..self.size(), validator);
         if start == 0 {
+            // In a log without gaps, the first batch must start exactly at the segment's base offset.
             scan.move_to(0, validator.expected_at_start());
         }
         while let Some(header) = scan.peek_header().map_err(|e| self.read_error(e))? {

@@ -86,7 +86,9 @@ impl OffsetSearch<'_> {
         }
         let ReadOutput { fetched, rejected } =
             read_batches(self.log, &request, entry.position, expected, indexed_offset)?;
-        if fetched.batches.is_empty() && (rejected.is_some() || bounds.is_tail_missing(&fetched)) {
+        // The read either stopped at an invalid batch, or found that the last batches of the segment are missing.
+        let met_corruption = || rejected.is_some() || bounds.is_tail_missing(&fetched);
+        if fetched.batches.is_empty() && met_corruption() {
             return self.read_slow(&request, bounds);
         }
         Ok(bounds.adjust_for_segment_end(fetched))
@@ -96,6 +98,7 @@ impl OffsetSearch<'_> {
     #[cold]
     fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
         let Some(location) = self.locate(request.from, bounds, request.decoding)? else {
+            // The segment has no batch from `from` onwards. Continue at the next segment, but not beyond `up_to`.
             let segment_end = bounds.next_base_offset.unwrap_or(request.from);
             let next_offset = segment_end.min(bounds.up_to).max(request.from);
             return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
@@ -118,6 +121,9 @@ impl OffsetSearch<'_> {
     }
 
     /// Finds the first valid batch whose last offset is at or after `from`. Fails if `from` is in a corrupt range.
+    ///
+    /// Suppose that corrupt bytes lie between a batch that ends at offset 19 and one that starts at 30. For a `from` of
+    /// 25, the error names the offsets `25..30`. For a `from` of 30, the scan passes the corrupt bytes, and succeeds.
     pub(super) fn locate(
         &self,
         from: Offset,
@@ -228,6 +234,7 @@ impl OffsetSearch<'_> {
         if header.last_offset() < from {
             return Ok(Ok(header));
         }
+        // No batch extends past the end of the log, so its base offset, which the checksum does not cover, is wrong.
         if header.next_offset() > log_end_offset {
             let found = header.base_offset().to_i64();
             return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: scan.next_offset() }));

@@ -123,6 +123,7 @@ pub(super) fn read_batches(
     indexed_offset: Option<Offset>,
 ) -> Result<ReadOutput> {
     let max_fetched_bytes = request.segment_size.saturating_sub(position).min(request.max_bytes as u64);
+    // The requested batch may not be the one at `position`.
     let may_skip = request.from > indexed_offset.unwrap_or(expected.offset);
     let mut collector = BatchCollector {
         log,
@@ -175,9 +176,9 @@ fn predict_lookup_end(log: &LogFile, request: &ReadRequest<'_>, offset: Offset, 
 /// Batches that are not decoded are sent to another process or checked once. If their pages stayed mapped, the resident
 /// size of the process would grow with all the data that it has served.
 fn release_earlier_bytes(log: &LogFile, read: Range<u64>) {
-    let end = read.start - read.start % RELEASE_INTERVAL_BYTES;
-    if end > 0 && read.end >= end + RELEASE_INTERVAL_BYTES {
-        log.file().release_range(end.saturating_sub(RELEASE_BYTES)..end);
+    let interval_start = read.start - read.start % RELEASE_INTERVAL_BYTES;
+    if interval_start > 0 && read.end >= interval_start + RELEASE_INTERVAL_BYTES {
+        log.file().release_range(interval_start.saturating_sub(RELEASE_BYTES)..interval_start);
     }
 }
 
@@ -251,7 +252,9 @@ impl BatchCollector<'_> {
     /// was not skipped, or `None` at the end of the segment.
     ///
     /// If no batch has the requested offset, the read continues after the offset gap. A corrupt header in the last
-    /// skipped batch could look like such a gap, so that batch is verified first.
+    /// skipped batch could look like such a gap, so that batch is verified first. Suppose that offset 25 is requested,
+    /// and that damage makes the batch with the offsets 20 to 29 claim to end at 21. The read skips that batch, and
+    /// finds the next one at 30. Only the checksum of the skipped batch shows that 22 to 29 are not a gap.
     #[inline]
     fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), ReadFailure> {
         let Some(position) = self.skipped_position.take() else { return Ok(()) };
@@ -300,8 +303,8 @@ impl BatchCollector<'_> {
         self.next_offset = expected.offset;
     }
 
-    /// Loads the batches from the index entry at `indexed_offset` to the requested one into the CPU cache, assuming that
-    /// their records have the segment's average size.
+    /// Loads the batches from the index entry at `indexed_offset` to the requested one into the CPU cache, assuming
+    /// that their records have the segment's average size.
     ///
     /// The position of each header depends on the previous one, so skipping small batches would wait for one cache miss
     /// after another. These loads are independent, so their misses overlap.
@@ -338,16 +341,15 @@ impl BatchCollector<'_> {
     /// Replaces the chunk with one that starts at the current position and has at least `len` bytes, if they exist.
     #[inline(never)]
     fn read_chunk(&mut self, len: u64) -> std::result::Result<(), ReadFailure> {
-        let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         // Only the first chunk is a small one for the search. Any later chunk must have room for the whole result.
-        self.is_searching &= self.chunk.is_empty();
-        let wanted_bytes = if self.is_searching { 0 } else { self.request.max_bytes as u64 };
-        let read_size = wanted_bytes.saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
-        let mut read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
+        let is_first_chunk = self.chunk.is_empty();
+        self.is_searching &= is_first_chunk;
+        let mut read_end = self.usual_chunk_end(len);
         // A lookup shortens its first read to the predicted end of its batch, plus a margin for wrong predictions.
-        if let Some(predicted_end) = self.predicted_end.filter(|_| self.chunk.is_empty()) {
+        if is_first_chunk && let Some(predicted_end) = self.predicted_end {
             let wanted_end = predicted_end.saturating_add(self.log.lookup_margin.bytes());
-            read_end = read_end.min(wanted_end.max(self.position + len));
+            let needed_end = self.position + len;
+            read_end = read_end.min(wanted_end.max(needed_end));
         }
         let result = if_readable(read_ahead(self.log.file(), self.position..read_end, len));
         let chunk = result.map_err(|e| ReadFailure::Io(self.log.read_error(e)))?;
@@ -357,6 +359,19 @@ impl BatchCollector<'_> {
             self.prefetch(indexed_offset);
         }
         Ok(())
+    }
+
+    /// Returns the end of a chunk that starts at the current position and has at least `len` bytes, if they exist.
+    ///
+    /// The chunk has room for the batches between an index entry and the requested batch, and for the result. With an
+    /// index interval of 4 KiB, a fetch of 16 KiB thus reads 4 + 16 KiB, and `READ_AHEAD_BYTES` more. A search leaves
+    /// out the room for the result.
+    #[inline]
+    fn usual_chunk_end(&self, len: u64) -> u64 {
+        let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
+        let result_bytes = if self.is_searching { 0 } else { self.request.max_bytes as u64 };
+        let chunk_bytes = result_bytes.saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
+        self.position.saturating_add(chunk_bytes).min(self.request.segment_size)
     }
 
     /// Returns the buffered bytes from the current position.
@@ -397,8 +412,9 @@ impl BatchCollector<'_> {
     /// Validates a batch and adds it to the result, unless a limit ends the read before it.
     #[inline]
     fn add_batch(&mut self, header: BatchHeader) -> std::result::Result<ControlFlow<ReadEnd>, ReadFailure> {
-        let exceeds_limit = header.next_offset() > self.request.up_to;
-        if (exceeds_limit && !self.batches.is_empty()) || !self.fits(&header) {
+        let is_past_up_to = header.next_offset() > self.request.up_to;
+        // A first batch that extends past `up_to` is not returned either, but `stop_at_limit` must verify it.
+        if (is_past_up_to && !self.batches.is_empty()) || !self.fits(&header) {
             return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
         if self.is_searching || !self.is_buffered(header.size()) {
@@ -412,7 +428,7 @@ impl BatchCollector<'_> {
             let found = header.base_offset().to_i64();
             return Err(Corruption::UnexpectedBaseOffset { found, expected: self.expected.offset }.into());
         }
-        if exceeds_limit {
+        if is_past_up_to {
             self.stop_at_limit(&header)?;
             return Ok(ControlFlow::Break(ReadEnd::LimitReached));
         }
@@ -551,6 +567,7 @@ fn read_bytes_at(log: &LogFile, position: u64, max_bytes: u64) -> Result<Option<
     let read = |needed| if_readable(read_ahead(log.file(), position..end, needed)).map_err(|e| log.read_error(e));
     let Some(bytes) = read(HEADER_BYTES as u64)? else { return Ok(None) };
     match BatchHeader::parse(&bytes) {
+        // The read has stopped inside the first batch. Read again, and this time fail if that batch is unreadable.
         Ok(first) if (bytes.len() as u64) < first.size().min(end - position) => read(first.size()),
         _ => Ok(Some(bytes)),
     }

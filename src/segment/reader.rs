@@ -1,4 +1,7 @@
 //! The read side of a segment, which combines its `.log` file and its indexes.
+//!
+//! Besides reads and searches, it offers the operations that need no exclusive access to the segment: syncing its
+//! files, closing them while they are idle, copying them, and marking them as deleted.
 
 use std::fmt;
 use std::ops::Range;
@@ -158,6 +161,7 @@ impl SegmentReader {
 
     /// Fails if batches at or after `from` are known to be missing.
     pub(crate) fn check_complete(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
+        // The missing offsets end where the next segment starts. The last segment has no such range.
         let Some(end) = bounds.next_base_offset else { return Ok(()) };
         if !self.is_incomplete() {
             return Ok(());
@@ -170,7 +174,11 @@ impl SegmentReader {
     /// Computes how to split a segment whose offsets are too far above its base offset to fit in index entries. Returns
     /// the base offset and byte position of each part.
     ///
-    /// Returns an empty vector if offsets decrease or exceed `end`, because that indicates corruption.
+    /// A new part starts at each batch that ends more than 2^31 − 1 offsets above the base offset of the current part.
+    /// The scan stops at a malformed header, and at a batch that does not fit and has a wrong checksum.
+    ///
+    /// Returns an empty vector if the offsets of a batch with a valid checksum decrease or exceed `end`, because that
+    /// indicates corruption.
     pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
         let mut base = self.base_offset();
         let mut scan = self.log.scan(0..self.size(), &BatchValidator::new(base));
@@ -444,6 +452,9 @@ impl SegmentReader {
     /// If those bytes end in corrupt data, the result is `limit`, because that data may hold any offset below `limit`.
     /// The corrupt data stays in the file, to be reported and repaired. If it were removed, its offsets would look like
     /// a gap from compaction.
+    ///
+    /// Suppose that `limit` is 50, and that the last valid batch in those bytes ends before offset 40. The result is 40
+    /// if that batch ends at byte `size`, and 50 if corrupt data follows it.
     pub(crate) fn truncation_point_at(&self, size: u64, limit: Offset) -> Result<Offset> {
         let validator = BatchValidator::new(self.log.base_offset);
         let start = self.last_indexed_position(|entry| entry.position < size)?;
@@ -525,6 +536,7 @@ impl SegmentReader {
                 Region::Corrupt { reason, resume_offset } => (reason, resume_offset.unwrap_or(end).min(end)),
             };
             self.mark_corrupt();
+            // The scan can start before `from`. Do not report a corrupt range that lies entirely before that offset.
             if resume_offset > from {
                 let offsets = first_offset..resume_offset;
                 skipped.push(SegmentCorruption { position: positions.start, offsets, reason });

@@ -84,6 +84,9 @@ pub(crate) struct RecoveryOptions {
     ///
     /// Below this offset there are no holes, so an invalid batch that is followed by a valid one must have been
     /// corrupted after it was written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
+    ///
+    /// Suppose that this offset is 100. An invalid batch at offset 80 becomes a corrupt range, and the valid batches
+    /// after it stay in the log. An invalid batch at 120 starts the invalid tail, even if valid batches follow it.
     pub(crate) holes_possible_from: Offset,
     /// For the last segment, an earlier log end offset, which helps to detect a corrupt base offset in the last batch.
     /// See [`FileScan::set_synced_offset`].
@@ -312,10 +315,11 @@ impl RecoveryScan<'_> {
 
     /// Classifies the next batch, which is invalid and starts `tail`.
     fn classify(&self, tail: &InvalidTail) -> InvalidBatchKind {
-        if tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some() {
+        let is_legacy = tail.legacy_magic.is_some();
+        let is_below_holes = self.batches.next_offset() < self.options.holes_possible_from;
+        if tail.cause == TailCause::InterruptedWrite || is_legacy {
             InvalidBatchKind::EndOfBatches
-        } else if tail.reason == Corruption::Unreadable || self.batches.next_offset() < self.options.holes_possible_from
-        {
+        } else if tail.reason == Corruption::Unreadable || is_below_holes {
             InvalidBatchKind::Damaged
         } else {
             InvalidBatchKind::PossibleHole
@@ -388,6 +392,7 @@ impl RecoveryScan<'_> {
         let next_valid_offset = self.batches.skip_corruption()?;
         let end = match next_valid_offset.or(self.options.next_base_offset) {
             Some(resume_offset) => resume_offset.max(start),
+            // Neither a batch nor a segment follows, so the end is unknown. The batch has at least one offset.
             None => start.plus(1),
         };
         self.report.corrupt_ranges.push(SegmentCorruption { position, offsets: start..end, reason });

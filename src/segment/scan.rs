@@ -331,6 +331,7 @@ pub(super) fn compare_with_successors(
     // the second really has 50 to 59. A third batch at 60 fits that. One at 30 shows that the first is wrong.
     let third_position = second_position + second.size();
     let third = cursor.parse_header(third_position)?.ok().map(|third| third.base_offset());
+    // Without a third batch, the base offset of the next segment takes its place.
     let Some(third) = third.or(validator.next_base_offset) else {
         // There is no third batch to decide, and the second batch's base offset may be torn. Trust the first if it
         // starts exactly at the expected offset.
@@ -339,6 +340,7 @@ pub(super) fn compare_with_successors(
     };
     let offsets_in_second = second.next_offset().0 - second.base_offset().0;
     let expected_third = header.next_offset().plus(offsets_in_second);
+    // `contiguous` means that the log has no gaps between offsets.
     if validator.contiguous {
         return Ok(if third == expected_third { BaseOffsetCheck::Valid } else { BaseOffsetCheck::Corrupt });
     }
@@ -347,6 +349,10 @@ pub(super) fn compare_with_successors(
     }
     // In a log with gaps, the third batch does not show which of the two is corrupt. Blame the batch for which a single
     // flipped bit in its base offset explains the conflict.
+    //
+    // Suppose that the first batch may start at 32 or later, and claims 48 to 57. The second claims 50 to 59, and the
+    // third starts at 100. One flipped bit moves the first to 32, and another moves the second to 58. Either resolves
+    // the conflict, so the result is ambiguous.
     if !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
         return Ok(BaseOffsetCheck::Valid);
     }

@@ -80,7 +80,8 @@ pub struct Segment {
     created: Option<Timestamp>,
     /// The length of the `.log` file, including preallocated space.
     file_len: u64,
-    /// Present only while the segment is being appended to.
+    /// The indexes that appends add entries to. This is `None` in a segment that was just loaded, sealed, truncated or
+    /// recovered, or whose indexes were rebuilt, until `prepare_for_append` restores them.
     active_indexes: Option<ActiveIndexes>,
     /// Set by a truncation, which drops `active_indexes` and may remove the final time index entry. `seal` must then
     /// restore `active_indexes`, in order to add that entry again.
@@ -105,11 +106,13 @@ impl fmt::Debug for Segment {
 /// crate-private methods, which do not update this.
 #[derive(Debug)]
 enum LastAppend {
+    /// No public append has succeeded yet, so only the file shows the end offset.
     None,
     /// The batches up to this offset were in the file when it was opened, and may not be durable. `make_writable` must
     /// write them again before the first append.
     ByEarlierWriter(Offset),
     EndedAt(Offset),
+    /// A failed write could not be removed from the file.
     Poisoned(Box<Error>),
 }
 
@@ -496,9 +499,11 @@ impl Segment {
     /// The writer shares the readers' file handles instead of opening its own. Only those handles know which
     /// memory-mapped bytes the readers hold, and those bytes must stay valid if the segment is truncated.
     pub(crate) fn reopen_for_append(reader: &Arc<SegmentReader>) -> Result<Self> {
+        // Truncating at the largest offset makes a copy for the new writer to append to.
         let txn_index = reader.txn_index()?.truncated(Offset::MAX);
         let segment = Self::reopen(reader)?;
         segment.reader.txn_cache.replace(Arc::new(txn_index));
+        // Keep the previous reader from rebuilding the index files, which the new writer will change.
         reader.indexes.leave_to_writer();
         Ok(segment)
     }
@@ -623,6 +628,9 @@ impl Segment {
     ///
     /// If the write has not changed the preallocated zeros, they stay, and only the bytes beyond them are truncated.
     /// Otherwise the file is truncated to the end of the data.
+    ///
+    /// Suppose that the data ends at byte 100, the zeros end at 150, and the write was to reach 200. The file is cut to
+    /// 150 bytes if the bytes from 100 to 150 are still zeros, and otherwise to 100 bytes.
     fn erase_range(&mut self, range: Range<u64>) -> io::Result<()> {
         let preallocated = range.start..self.file_len.clamp(range.start, range.end);
         // Writing the zeros again is not an option. That can need disk space, and would look like corruption if a kill
@@ -696,7 +704,9 @@ impl Segment {
         let size = self.size();
         let limit = u64::from(self.config.segment_bytes).min(MAX_SEGMENT_BYTES);
         let target_len = size.saturating_add(bytes).min(limit);
-        if self.file_len - size >= min_remaining || target_len <= self.file_len {
+        let has_enough_left = self.file_len - size >= min_remaining;
+        let would_grow = target_len > self.file_len;
+        if has_enough_left || !would_grow {
             return Ok(false);
         }
         self.prepare_for_append()?;
@@ -723,7 +733,8 @@ impl Segment {
         let start = self.size();
         // Without active indexes, `prepare_for_append` has not run yet. The file may then have other hard links, and
         // must not be modified.
-        if start + bytes <= self.file_len || self.active_indexes.is_none() {
+        let is_prepared = self.active_indexes.is_some();
+        if start + bytes <= self.file_len || !is_prepared {
             return;
         }
         if let Some(len) = self.reader.log.file().prepare_append(start..start + bytes) {
@@ -828,6 +839,7 @@ impl Segment {
         let time_index = self.reader.time_index(&validator)?;
         let txn_index = self.reader.txn_index()?;
         self.truncate_file(file_len).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
+        // The previous reader may still be in use. Keep it from rebuilding the index files, which are cut next.
         self.reader.indexes.leave_to_writer();
         let offset_index =
             OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));

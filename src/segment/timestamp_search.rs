@@ -32,6 +32,15 @@ pub(super) struct TimestampSearch<'a> {
     pub(super) indexes: &'a IndexCache,
 }
 
+/// The result of a lookup in the time index. An entry from the file may be damaged, so the lookup compares it with the
+/// log. An entry in memory needs no such comparison.
+enum TimeLookup {
+    Found(TimeIndexEntry),
+    NoEntry,
+    /// The file is unreadable, or its entry does not match the log.
+    Damaged,
+}
+
 impl TimestampSearch<'_> {
     /// Finds the first record at or after offset `from` whose timestamp is at or after `timestamp`.
     ///
@@ -85,20 +94,47 @@ impl TimestampSearch<'_> {
         // batches. Get `position` first, because the segment may grow between the two steps.
         let position = self.indexed_position(Offset::MAX, &validator)?;
         let time_index = self.indexes.time_index_from(self.log, &validator, Timestamp(i64::MAX))?;
-        // An entry in memory is trusted. One from the file may be damaged, and must match the log.
-        let mut last = time_index.0.find_last_in_memory(|_| true);
-        if last.is_none() {
-            last = match time_index.0.find_last_in_file(|_| true) {
-                Ok(None) => None,
-                Ok(Some(entry)) if self.matches_log(entry, entry.offset, &validator)? => Some(entry),
-                Ok(Some(_)) | Err(_) => {
-                    self.indexes.try_rebuild(self.log, &validator)?;
-                    return self.log.largest_timestamp_from(0);
-                }
-            };
-        }
+        let indexed = match self.last_entry(&time_index, &validator)? {
+            TimeLookup::Found(entry) => Some(entry.timestamp),
+            TimeLookup::NoEntry => None,
+            TimeLookup::Damaged => {
+                self.indexes.try_rebuild(self.log, &validator)?;
+                return self.log.largest_timestamp_from(0);
+            }
+        };
         let scanned = self.log.largest_timestamp_from(position)?;
-        Ok(last.map(|entry| entry.timestamp).max(scanned))
+        // Any timestamp is larger than `None`.
+        Ok(indexed.max(scanned))
+    }
+
+    /// Returns the last entry of the time index. Only its timestamp is confirmed, not its offset.
+    fn last_entry(&self, time_index: &TimeIndex, validator: &BatchValidator<'_>) -> Result<TimeLookup> {
+        if let Some(entry) = time_index.0.find_last_in_memory(|_| true) {
+            return Ok(TimeLookup::Found(entry));
+        }
+        Ok(match time_index.0.find_last_in_file(|_| true) {
+            Ok(None) => TimeLookup::NoEntry,
+            Ok(Some(entry)) if self.matches_log(entry, entry.offset, validator)? => TimeLookup::Found(entry),
+            Ok(Some(_)) | Err(_) => TimeLookup::Damaged,
+        })
+    }
+
+    /// Returns the last entry of the time index whose timestamp is at or before `timestamp`.
+    fn entry_at_or_before(
+        &self,
+        time_index: &TimeIndex,
+        timestamp: Timestamp,
+        validator: &BatchValidator<'_>,
+    ) -> Result<TimeLookup> {
+        let is_at_or_before = |entry: TimeIndexEntry| entry.timestamp <= timestamp;
+        if let Some(entry) = time_index.0.find_last_in_memory(is_at_or_before) {
+            return Ok(TimeLookup::Found(entry));
+        }
+        Ok(match time_index.0.find_last_in_file(is_at_or_before) {
+            Ok(None) => TimeLookup::NoEntry,
+            Ok(Some(entry)) if self.is_first_with_timestamp(time_index, entry, validator)? => TimeLookup::Found(entry),
+            Ok(Some(_)) | Err(_) => TimeLookup::Damaged,
+        })
     }
 
     /// Returns the offset at which to start searching for `timestamp`, according to the time index. Rebuilds the
@@ -123,14 +159,10 @@ impl TimestampSearch<'_> {
         timestamp: Timestamp,
         validator: &BatchValidator<'_>,
     ) -> Result<Option<Offset>> {
-        let is_at_or_before = |entry: TimeIndexEntry| entry.timestamp <= timestamp;
-        let entry = match time_index.0.find_last_in_memory(is_at_or_before) {
-            Some(entry) => entry,
-            None => match time_index.0.find_last_in_file(is_at_or_before) {
-                Ok(None) => return Ok(Some(self.log.base_offset)),
-                Ok(Some(entry)) if self.is_first_with_timestamp(time_index, entry, validator)? => entry,
-                Ok(Some(_)) | Err(_) => return Ok(None),
-            },
+        let entry = match self.entry_at_or_before(time_index, timestamp, validator)? {
+            TimeLookup::Found(entry) => entry,
+            TimeLookup::NoEntry => return Ok(Some(self.log.base_offset)),
+            TimeLookup::Damaged => return Ok(None),
         };
         let position = self.indexed_position(entry.offset, validator)?;
         let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;

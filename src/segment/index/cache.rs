@@ -7,6 +7,9 @@
 //! As long as all lookups are for recent records, only the last 8 KiB of a large index are read and checked. The first
 //! lookup of an older record loads the index again, and checks all of it.
 //!
+//! An index can have entries in memory and *file-only* entries, which lookups read from its file. Damage to the file
+//! can change a file-only entry at any time. *Spilling* an index writes all of its entries, and makes them file-only.
+//!
 //! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a
 //! pointer swap. A reader that finds a wrong entry in the active segment uses an earlier one, and leaves the rebuild to
 //! the writer.
@@ -74,12 +77,14 @@ impl LoadedIndexes {
             || self.time_index.as_ref().is_some_and(|index| index.0.file_only_len() > 0)
     }
 
-    fn offset_index_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
+    /// Returns the offset index if it is loaded, and the part of it that lookups from `from` onwards read is checked.
+    fn offset_index_checked_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
         let index = self.offset_index.as_ref()?;
         if index.0.is_checked_from(from) { Some(index) } else { None }
     }
 
-    fn time_index_from(&self, from: Timestamp) -> Option<&Arc<TimeIndex>> {
+    /// Like [`Self::offset_index_checked_from`], for the time index.
+    fn time_index_checked_from(&self, from: Timestamp) -> Option<&Arc<TimeIndex>> {
         let index = self.time_index.as_ref()?;
         if index.0.is_checked_from(from) { Some(index) } else { None }
     }
@@ -107,13 +112,13 @@ impl IndexCache {
         validator: &BatchValidator<'_>,
         from: Offset,
     ) -> Result<Arc<OffsetIndex>> {
-        if let Some(offset_index) = self.indexes.load().offset_index_from(from) {
+        if let Some(offset_index) = self.indexes.load().offset_index_checked_from(from) {
             return Ok(Arc::clone(offset_index));
         }
         let mut state = self.state.lock();
         let mut indexes = LoadedIndexes::clone(&self.indexes.load());
         // Another thread may have loaded the index meanwhile.
-        if let Some(offset_index) = indexes.offset_index_from(from) {
+        if let Some(offset_index) = indexes.offset_index_checked_from(from) {
             return Ok(Arc::clone(offset_index));
         }
         let Ok(Some(offset_index)) = load_offset_index(log, from) else {
@@ -127,7 +132,7 @@ impl IndexCache {
 
     /// Returns the offset index entry from which to scan for `offset`. The caller must compare it with the log.
     pub(crate) fn lookup(&self, log: &LogFile, validator: &BatchValidator<'_>, offset: Offset) -> Result<IndexEntry> {
-        if let Some(offset_index) = self.indexes.load().offset_index_from(offset)
+        if let Some(offset_index) = self.indexes.load().offset_index_checked_from(offset)
             && let Ok(entry) = offset_index.try_lookup(offset)
         {
             return Ok(entry);
@@ -146,6 +151,7 @@ impl IndexCache {
         validator: &BatchValidator<'_>,
         predicate: impl Fn(IndexEntry) -> bool,
     ) -> Result<IndexEntry> {
+        // The loop repeats only after a rebuild, and `try_rebuild` does not rebuild the result again.
         loop {
             let offset_index = self.offset_index_from(log, validator, Offset::MAX)?;
             let earlier = match find_confirmed_entry(log, &offset_index, &predicate).map_err(|e| log.read_error(e))? {
@@ -174,14 +180,14 @@ impl IndexCache {
         validator: &BatchValidator<'_>,
         from: Timestamp,
     ) -> Result<Arc<TimeIndex>> {
-        if let Some(time_index) = self.indexes.load().time_index_from(from) {
+        if let Some(time_index) = self.indexes.load().time_index_checked_from(from) {
             return Ok(Arc::clone(time_index));
         }
         let offset_index = self.offset_index_from(log, validator, Offset::MAX)?;
         let mut state = self.state.lock();
         let mut indexes = LoadedIndexes::clone(&self.indexes.load());
         // Another thread may have loaded the index meanwhile.
-        if let Some(time_index) = indexes.time_index_from(from) {
+        if let Some(time_index) = indexes.time_index_checked_from(from) {
             return Ok(Arc::clone(time_index));
         }
         let Ok(Some(time_index)) = load_time_index(log, &offset_index, from) else {

@@ -49,6 +49,7 @@ pub(super) fn find_confirmed_entry(
         Ok(Some(entry)) => entry,
         Err(_) => return Ok(ConfirmedEntry::BeforeDamage(index.start())),
     };
+    // Step back one entry at a time, until one matches the log.
     while let Ok(Some(entry)) =
         index.0.find_last_in_file(|entry| predicate(entry) && entry.position < rejected.position)
     {
@@ -109,7 +110,10 @@ pub(crate) fn can_cut_indexes(
 }
 
 /// Returns whether all of the entries match the batch headers that follow in `scan`. `largest` is the largest timestamp
-/// of the earlier batches.
+/// of the earlier batches, if any of them has one.
+///
+/// Each batch that matches the first remaining entry of an index removes that entry. A wrong entry is never removed,
+/// so the scan then runs out of batches.
 pub(super) fn all_entries_match_log(
     scan: &mut FileScan<'_>,
     mut offsets: &[IndexEntry],
@@ -122,8 +126,9 @@ pub(super) fn all_entries_match_log(
         if offsets.first() == Some(&IndexEntry { offset, position: scan.position() }) {
             offsets = &offsets[1..];
         }
+        // Only a batch that raises the largest timestamp can have a time index entry.
         if let Some(timestamp) = header.max_timestamp()
-            && Some(timestamp) > largest
+            && is_new_largest(timestamp, largest)
         {
             largest = Some(timestamp);
             if times.first() == Some(&TimeIndexEntry { timestamp, offset }) {
@@ -206,7 +211,9 @@ pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_in
 /// Also returns `true` on reaching an invalid batch, because corruption in the log does not invalidate the index.
 fn skip_to_time_entry(scan: &mut FileScan<'_>, entry: TimeIndexEntry) -> io::Result<bool> {
     while let Some(header) = scan.peek_header()? {
-        if header.last_offset() >= entry.offset || header.max_timestamp() >= Some(entry.timestamp) {
+        let reaches_offset = header.last_offset() >= entry.offset;
+        let reaches_timestamp = header.max_timestamp().is_some_and(|max| max >= entry.timestamp);
+        if reaches_offset || reaches_timestamp {
             let is_match = header.last_offset() == entry.offset && header.max_timestamp() == Some(entry.timestamp);
             return Ok(is_match || scan.verify()?.is_err());
         }
@@ -215,10 +222,16 @@ fn skip_to_time_entry(scan: &mut FileScan<'_>, entry: TimeIndexEntry) -> io::Res
     Ok(!scan.is_at_end())
 }
 
-/// Returns whether no remaining batch has a larger timestamp than `timestamp`. Stops at an invalid header.
-fn is_largest_timestamp(scan: &mut FileScan<'_>, timestamp: Option<Timestamp>) -> io::Result<bool> {
+/// Returns whether `timestamp` exceeds `largest`, which is `None` until a batch has a timestamp.
+fn is_new_largest(timestamp: Timestamp, largest: Option<Timestamp>) -> bool {
+    largest.is_none_or(|largest| timestamp > largest)
+}
+
+/// Returns whether no remaining batch has a larger timestamp than `largest`. If `largest` is `None`, no batch may have
+/// a timestamp at all. Stops at an invalid header.
+fn is_largest_timestamp(scan: &mut FileScan<'_>, largest: Option<Timestamp>) -> io::Result<bool> {
     while let Some(header) = scan.peek_header()? {
-        if header.max_timestamp() > timestamp {
+        if header.max_timestamp().is_some_and(|timestamp| is_new_largest(timestamp, largest)) {
             return Ok(false);
         }
         scan.advance(&header);

@@ -63,6 +63,7 @@ impl IndexCheckpoint {
         let offset_index = cache.offset_index(log, &validator)?;
         let checked = EncodedIndexes::checked(log, &offset_index, &time_index, &txn_index.truncated(end), previous);
         let Some(mut indexes) = checked.map_err(|e| log.read_error(e))? else {
+            // An index file is damaged. Have it rebuilt, so that a later checkpoint can succeed.
             cache.try_rebuild(log, &validator)?;
             return Ok(None);
         };
@@ -212,6 +213,9 @@ impl EncodedIndexes {
 
         // The entries that are only in the files may be damaged. Those that still match the checksum of `previous` are
         // intact. Compare the others with the batch headers.
+        //
+        // Suppose that an index has 900 entries, of which the first 800 are only in the file, and that `previous`
+        // confirms the first 500. The scan then compares the 300 entries in between.
         let mut scan = log.scan(0..log.size(), &BatchValidator::new(log.base_offset));
         let mut confirmed = IndexedPrefix::default();
         if let Some(previous) = previous
@@ -244,8 +248,10 @@ impl EncodedIndexes {
     fn truncate_sparse_indexes(&mut self, end: Offset, base_offset: Offset) {
         keep_while::<offset_index::RawEntry>(&mut self.offsets, base_offset, |entry| entry.offset < end);
         let last_indexed = self.last_offset_entry(base_offset).map(|entry| entry.offset);
-        // This leaves out the entry that sealing adds, because the next append removes it again.
-        keep_while::<time_index::RawEntry>(&mut self.times, base_offset, |entry| Some(entry.offset) <= last_indexed);
+        // Sealing can add a time index entry beyond the last entry of the offset index. Leave that entry out, because
+        // the next append removes it again.
+        let is_indexed = |entry: &TimeIndexEntry| last_indexed.is_some_and(|last| entry.offset <= last);
+        keep_while::<time_index::RawEntry>(&mut self.times, base_offset, is_indexed);
     }
 
     fn last_offset_entry(&self, base_offset: Offset) -> Option<IndexEntry> {

@@ -43,14 +43,21 @@ pub(crate) trait RelativeEntry: TableEntry {
 pub(crate) struct SparseIndex<E, const WORDS: usize> {
     base_offset: Offset,
     table: IndexTable<E, WORDS>,
-    /// The first entry that `load` has checked for correct order, or `None` if all entries have been checked.
-    first_checked: Option<E>,
+    checked: Checked<E>,
+}
+
+/// The entries of an index whose order has been checked.
+#[derive(Clone, Copy, Debug)]
+enum Checked<E> {
+    All,
+    /// This entry and the later ones. `load` has not checked the start of the file.
+    From(E),
 }
 
 impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Creates an empty in-memory index.
     pub(crate) fn new(base_offset: Offset) -> Self {
-        Self { base_offset, table: IndexTable::new(None), first_checked: None }
+        Self { base_offset, table: IndexTable::new(None), checked: Checked::All }
     }
 
     /// Creates an empty index that writes its entries to the segment's index file, unless that is read-only.
@@ -58,18 +65,19 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         if files.is_read_only() {
             return Self::new(base_offset);
         }
-        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))), first_checked: None }
+        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))), checked: Checked::All }
     }
 
     /// Creates an index from the first `len` bytes of the index file, which the caller has checked.
     pub(crate) fn from_checked_file(base_offset: Offset, files: &Arc<SegmentFiles>, len: usize) -> Self {
-        Self { base_offset, table: IndexTable::from_file(files, E::KIND, len / E::BYTES), first_checked: None }
+        Self { base_offset, table: IndexTable::from_file(files, E::KIND, len / E::BYTES), checked: Checked::All }
     }
 
     /// Loads the index file, or returns `None` if it is missing or malformed.
     ///
     /// The *warm end* is the last `WARM_BYTES` of the file, where most lookups end. If that part is enough to search
-    /// for `min_key` and larger keys, the rest of the file is neither read nor checked.
+    /// for `min_key` and larger keys, the rest of the file is neither read nor checked. For example, if the warm end of
+    /// an offset index starts with offset 9000, it is enough for a `min_key` of 9500, but not for one of 8000.
     pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>, min_key: E::Key) -> io::Result<Option<Self>> {
         let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
         let len = file.len()?;
@@ -92,25 +100,29 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         if skipped > 0 {
             let bytes = table.read_bytes(skipped, count - skipped)?;
             let Ok(mut entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
-            let first_warm = entries.nth(1);
-            if first_warm.is_none_or(|entry| entry.key(base_offset) <= min_key) {
-                return Ok(Some(Self { base_offset, table, first_checked: first_warm }));
+            if let Some(first_warm) = entries.nth(1)
+                && first_warm.key(base_offset) <= min_key
+            {
+                return Ok(Some(Self { base_offset, table, checked: Checked::From(first_warm) }));
             }
         }
         let bytes = table.read_bytes(0, count)?;
         if parse_entries::<E>(&bytes).is_err() {
             return Ok(None);
         }
-        Ok(Some(Self { base_offset, table, first_checked: None }))
+        Ok(Some(Self { base_offset, table, checked: Checked::All }))
     }
 
     /// Returns whether searches for `min_key` and larger keys read only entries that are known to be in order.
     pub(crate) fn is_checked_from(&self, min_key: E::Key) -> bool {
-        self.first_checked.is_none_or(|entry| entry.key(self.base_offset) <= min_key)
+        match self.checked {
+            Checked::All => true,
+            Checked::From(first) => first.key(self.base_offset) <= min_key,
+        }
     }
 
     pub(crate) fn is_fully_checked(&self) -> bool {
-        self.first_checked.is_none()
+        matches!(self.checked, Checked::All)
     }
 
     /// Reads the file at `path` into an in-memory index.

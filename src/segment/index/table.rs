@@ -124,17 +124,21 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Like [`Self::find_last`], among the entries that are only in the file.
     pub(crate) fn find_last_in_file(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        if let Some(entries) =
-            self.resident.for_search(self.file_only * E::BYTES, || self.read_bytes(0, self.file_only))
-        {
+        // This counts the search, and copies the file into memory once it has been searched often.
+        let copy = self.resident.for_search(self.file_only * E::BYTES, || self.read_bytes(0, self.file_only));
+        if let Some(entries) = copy {
             return Ok(search(entries, predicate));
         }
+        // Read single entries until `low..high` is no larger than the warm end, and then read all of that range.
+        //
+        // Suppose that the file has 10,000 entries, of which the last 1,024 are warm. The first step reads entry 8,976.
+        // If that satisfies `predicate`, only the warm end remains. Otherwise the search bisects the earlier entries.
         let warm_entries = WARM_BYTES / E::BYTES;
         let mut low = 0;
         let mut high = self.file_only;
         while high - low > warm_entries {
-            // The first step decides between the warm end and the rest.
-            let middle = if high == self.file_only { high - warm_entries } else { usize::midpoint(low, high) };
+            let is_first_step = high == self.file_only;
+            let middle = if is_first_step { high - warm_entries } else { usize::midpoint(low, high) };
             let entry = E::parse(&self.read_bytes(middle, 1)?);
             if predicate(&entry) {
                 low = middle;
