@@ -159,6 +159,7 @@ pub(crate) fn lock_unmanaged_partition(
     let is_from_log = contains(partition_metadata::NAME) && !contains(LOCK_FILE_NAME);
     // Use `..` instead of `parent_of`. If `directory` is a symbolic link, the operating system follows it first, so
     // `..` is the log that really contains the partition.
+    // The lock on the log only checks that the log is not open, and is released on return.
     let _log_lock = if is_from_log { lock_if_log(storage, &directory.join(".."))? } else { None };
     acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)
 }

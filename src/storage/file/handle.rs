@@ -161,14 +161,15 @@ impl Writer {
         self.file.as_deref().expect("ensure_writer_open was called first")
     }
 
-    /// Returns whether the maps of other descriptors allow changing the bytes from `position` onwards.
+    /// Tries to take the range lock for changing the bytes from `position` onwards. Returns `false` if the map of
+    /// another descriptor prevents that.
     #[inline]
     fn try_lock_for_writes(&mut self, position: u64) -> io::Result<bool> {
         let file = self.file.as_deref().expect("ensure_writer_open was called first");
         self.range_locks.try_lock_for_writes(file, position)
     }
 
-    /// Returns whether the file is open, and may be mapped.
+    /// Tries to take the range lock that a map needs. Returns `false` if that fails, or if the file is closed.
     fn try_lock_for_map(&mut self) -> bool {
         let Some(file) = &self.file else { return false };
         self.range_locks.try_lock_for_map(file, self.extent.length())
@@ -186,10 +187,12 @@ impl Writer {
         write_slices(self.file(), position, slices)
     }
 
-    /// Allocates the next 2 MiB on disk if growing to `len` takes the file past a multiple of that size. This is cheaper
-    /// than letting writes reserve one block at a time. The truncation that removes the zeros frees the unused blocks.
+    /// Allocates the next 2 MiB on disk if growing to `len` takes the file past a multiple of that size. This is
+    /// cheaper than letting writes reserve one block at a time. The truncation that removes the zeros frees the unused
+    /// blocks.
     ///
-    /// The first allocation starts at 2 MiB, so a smaller file gets none.
+    /// For example, growing from 3.9 MiB to 4.1 MiB allocates the bytes from 4 MiB to 6 MiB. The first allocation
+    /// starts at 2 MiB, so a smaller file gets none.
     #[cfg(target_os = "linux")]
     fn allocate_blocks(&self, len: u64) {
         const STEP_BYTES: u64 = 2 << 20;
@@ -249,7 +252,11 @@ impl FileIdentity {
     /// An earlier creation time proves nothing: macOS and FreeBSD lower a file's creation time when its modification
     /// time is set to an earlier one.
     fn is_older_than(&self, found: &FileInfo) -> bool {
-        self.created.is_some() && self.created < found.created
+        match (self.created, found.created) {
+            (Some(created), Some(found_created)) => created < found_created,
+            // Without both times, nothing shows that the files differ.
+            _ => false,
+        }
     }
 }
 
@@ -420,8 +427,9 @@ impl FileHandle {
         let file = retry_with_eviction(&self.pool, || resolved.open_read_only())?;
         let metadata = file_info(&file)?;
         let same_identity = location.identity.matches(&metadata) || self.is_renumbered(location, &file, &metadata);
-        let same_length = self.file.read().is_some() || metadata.len == self.mmap_slot.length();
-        if same_identity && same_length { Ok(()) } else { Err(file_replaced_error(io::ErrorKind::Other)) }
+        let is_open = self.file.read().is_some();
+        let is_length_accepted = is_open || metadata.len == self.mmap_slot.length();
+        if same_identity && is_length_accepted { Ok(()) } else { Err(file_replaced_error(io::ErrorKind::Other)) }
     }
 
     #[inline]
@@ -458,6 +466,9 @@ impl FileHandle {
 
     /// Returns the length for a new map. On Linux a map can extend past the end of the file and reflects later appends,
     /// so a growing file is remapped only when it has doubled in size.
+    ///
+    /// With a capacity of 100 MiB, a file of 30 MiB gets a map of 60 MiB, and a file of 70 MiB gets one of 100 MiB. A
+    /// file of 120 MiB is not expected to grow, and gets a map of 120 MiB, unless it has already outgrown a map.
     fn map_len(&self, request: MapRequest) -> u64 {
         let length = self.mmap_slot.length();
         if !cfg!(target_os = "linux") {
@@ -780,7 +791,9 @@ impl StorageFile for FileHandle {
         }
         self.check_path_if_due(&writer)?;
         let previous_stable_end = writer.extent.stable_end();
-        if position < previous_stable_end {
+        let is_overwrite = position < previous_stable_end;
+        if is_overwrite {
+            // This can lower the stable end to `position`, so each outcome below raises it again.
             let prepared = self.prepare_overwrite(&mut writer, position, slices);
             if prepared.is_err() {
                 writer.extent.advance_stable_end(previous_stable_end);
@@ -909,6 +922,8 @@ impl StorageFile for FileHandle {
         let is_shared = self.is_shared(&location, &metadata)?;
         let extent = sync::Arc::clone(&writer.extent);
         let stable_end = extent.stable_end();
+        // The file itself can be cut only if no reader holds the removed bytes, and no other path links to it.
+        // Otherwise a shorter copy replaces it.
         let is_reclaimed = self.try_reclaim_from(&mut writer, len)?;
         let in_place = is_reclaimed && !is_shared;
         extent.set_length(len);
@@ -918,6 +933,7 @@ impl StorageFile for FileHandle {
             self.switch_to_copy(&mut writer, &mut location, len, stable_end.min(len))
         };
         self.mark_dirty();
+        // `switch_to_copy` can fail after the copy has replaced the file. The writer then has the copy's extent.
         let switched_to_copy = !sync::Arc::ptr_eq(&extent, &writer.extent);
         if result.is_err() && !switched_to_copy {
             extent.set_length(metadata.len); // nothing was truncated
