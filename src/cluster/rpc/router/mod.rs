@@ -6,7 +6,7 @@
 //! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
 //!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
 //!   ordered relative to other handlers. Concurrent calls may be reordered.
-//! - [`Error::TimedOut`] means that the outcome is unknown. It is returned before the deadline if the
+//! - `Error::TimedOut` means that the outcome is unknown. It is returned before the deadline if the
 //!   response can no longer arrive, for example because the peer has restarted.
 //! - A node of another cluster runs no call and ends none. To the caller, the peer seems to be down.
 //!
