@@ -1,8 +1,9 @@
 //! The metadata of a replicated partition, and the rules for changing its ISR and electing its leader.
 //!
 //! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
-//! leaves the ISR enters the ELR, and no record is committed without it while it is there: the leader waits for the
-//! replica until it learns of the ISR change, and from then on does not advance the high watermark.
+//! leaves the ISR enters the ELR. No record is committed while a replica in the ELR lacks it. Until the leader learns
+//! of the ISR change, the leader still waits for that replica. Afterwards, the leader does not advance the high
+//! watermark while that replica is in the ELR.
 //!
 //! The *candidates* are the replicas that may be elected: the ISR, the ELR and the untrusted replicas (see below). The
 //! controller notices failures late and one at a time. Suppose that all three replicas are killed together. When the
@@ -78,8 +79,8 @@ pub(crate) struct ReassignmentId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PendingRemoval {
     /// The ISR has its minimum size without the eligible and untrusted replicas. The leader confirms once the committed
-    /// records are durable in its own log. It commits no further records until those replicas have stopped being
-    /// candidates.
+    /// records are durable in its own log. Those replicas can still be elected, and must not fall behind. The leader
+    /// therefore commits no further records until they have stopped being candidates.
     Candidates,
     /// A reassignment is ready to delete the replicas outside its target. This starts a leader epoch, in which the
     /// target replicas sync every record. The leader confirms once those in the ISR have synced the earlier epochs, and
@@ -287,7 +288,7 @@ impl<'a> PartitionChange<'a> {
     /// reassignment can delete a replica once it is no longer a candidate.
     pub(super) fn shut_down(&mut self, node: NodeId) {
         if self.current.state.isr.contains(&node) && self.current.reassignment.is_none() {
-            self.update_leader();
+            self.update_isr_and_leader();
             self.remove_candidates_outside_isr();
         }
     }
@@ -362,7 +363,7 @@ impl<'a> PartitionChange<'a> {
         let Some(reassignment) = self.next.reassignment.take() else { return };
         self.set_replicas(reassignment.target.clone());
         self.elect_preferred();
-        self.update_leader();
+        self.update_isr_and_leader();
     }
 
     /// Replaces the replicas. Any change bumps the leader epoch, so each leader epoch has a fixed set of replicas.
@@ -407,9 +408,12 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Applies a node's report that its replica has reopened without a loss. A replica that is marked as offline became
-    /// suspect when it went offline, and the report withdraws that suspicion. A suspect replica that is not marked as
-    /// offline stays suspect, because the sign of a loss may be newer than the report.
+    /// Applies a node's report that its replica has reopened without a loss. The replica is then treated as after a
+    /// crash: it is untrusted, but the reopening does not make it suspect.
+    ///
+    /// A replica that is marked as offline became suspect when it went offline, and the report withdraws that
+    /// suspicion. A suspect replica that is not marked as offline stays suspect, because the sign of a loss may be
+    /// newer than the report.
     pub(super) fn mark_intact(&mut self, node: NodeId) {
         self.distrust(node);
         if self.next.offline_replicas.contains(&node) {
@@ -495,7 +499,7 @@ impl<'a> PartitionChange<'a> {
 
     /// Updates the ISR and the leader, completes a reassignment that is ready, and returns the resulting state.
     pub(super) fn finish(mut self) -> PartitionImage {
-        self.update_leader();
+        self.update_isr_and_leader();
         self.try_complete_reassignment();
         // Before a reassignment deletes replicas, the target replicas must sync their logs, which they do in a new
         // leader epoch. Any change that leaves the reassignment ready for the deletion therefore starts such an epoch.
@@ -528,7 +532,7 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.
-    fn update_leader(&mut self) {
+    fn update_isr_and_leader(&mut self) {
         let isr = self.next.filter_replicas(&|node| self.next.state.isr.contains(node) && self.is_available(*node));
         self.set_isr(&|node| isr.contains(node));
         self.restore_sole_replica();

@@ -60,8 +60,9 @@ impl MetadataImage {
         Ok(image)
     }
 
-    /// Takes over the bucket of tiered storage, in the owner epoch of `catalog`. The *catalog* is the object in the
-    /// bucket that lists the topics and their *tiers*, the ids under which their records are uploaded.
+    /// Takes over the bucket of tiered storage, in the *owner epoch* of `catalog`, which counts such takeovers. The
+    /// *catalog* is the object in the bucket that lists the topics and their *tiers*, the ids under which their records
+    /// are uploaded.
     ///
     /// The lost majority may have changed topics without this voter. If the catalog is at least as recent as this
     /// image, the image therefore adopts its topics too. New partitions have no state until [`Self::recovered`] is
@@ -70,31 +71,38 @@ impl MetadataImage {
     pub(crate) fn adopt_catalog(&mut self, catalog: &crate::tiering::format::Catalog) {
         let Some(mut bucket) = self.bucket.clone() else { return };
         if catalog.metadata_version >= bucket.catalog_version {
-            let previous = self.clone();
-            for topic in previous.topics().filter(|topic| topic.belongs_in_catalog()) {
-                if !catalog.topics.iter().any(|listed| listed.id == topic.id) {
-                    self.apply_event(&Event::TopicDeleted { id: topic.id });
-                }
-            }
-            for listed in &catalog.topics {
-                let id = listed.id;
-                let config = listed.config.clone();
-                if self.topic_by_id(id).is_some() {
-                    self.apply_event(&Event::ConfigChanged { id, config });
-                } else {
-                    self.apply_event(&Event::TopicCreated { name: listed.name.clone(), id, config, imported: false });
-                }
-            }
-            // The events above may have marked tiers for deletion. Only the catalog knows which ones were really
-            // deleted.
-            for listed in &catalog.topics {
-                self.update(listed.id, |topic| topic.tier = listed.tier);
-            }
+            self.adopt_catalog_topics(catalog);
+            // Only the catalog knows which tiers were really deleted, so none stays *retired* (queued for deletion).
+            // `bucket` was cloned before the call above, so storing it also discards what that call has retired.
             bucket.retired.clear();
             bucket.catalog_version = catalog.metadata_version;
         }
         bucket.identity.owner_epoch = catalog.owner_epoch;
         self.apply_event(&Event::Tier(super::TierEvent::BucketChanged(bucket)));
+    }
+
+    /// Makes the topics, their configurations and their tiers match `catalog`. As a side effect, a topic that is
+    /// deleted or stops using remote storage queues its tier for deletion.
+    #[cfg(feature = "tiering")]
+    fn adopt_catalog_topics(&mut self, catalog: &crate::tiering::format::Catalog) {
+        let previous = self.clone();
+        for topic in previous.topics().filter(|topic| topic.belongs_in_catalog()) {
+            if !catalog.topics.iter().any(|listed| listed.id == topic.id) {
+                self.apply_event(&Event::TopicDeleted { id: topic.id });
+            }
+        }
+        for listed in &catalog.topics {
+            let id = listed.id;
+            let config = listed.config.clone();
+            if self.topic_by_id(id).is_some() {
+                self.apply_event(&Event::ConfigChanged { id, config });
+            } else {
+                self.apply_event(&Event::TopicCreated { name: listed.name.clone(), id, config, imported: false });
+            }
+        }
+        for listed in &catalog.topics {
+            self.update(listed.id, |topic| topic.tier = listed.tier);
+        }
     }
 }
 

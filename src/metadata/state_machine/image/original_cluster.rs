@@ -5,6 +5,10 @@
 //! again, each topic that had more replicas gets the flag `has_reduced_default_factor` in its configuration. The
 //! controller adds replicas to such a topic as soon as enough nodes have joined. Any change of the replication factor
 //! clears the flag, and the setting then has no effect.
+//!
+//! A topic's configuration holds two values of `min.insync.replicas`: the one that the application *requested*, if any,
+//! and the *effective* one, which the controller chooses. `TopicConfig::with_replica_counts` sets only the effective
+//! one. A restored topic that requested 2 thus runs with 1 while it has one replica, and returns to 2 later.
 
 use std::sync::Arc;
 
@@ -31,8 +35,9 @@ impl ReplicaCounts {
     /// Returns `None` for a topic of a standalone log.
     pub(in crate::metadata::state_machine) fn of(config: &TopicConfig) -> Option<Self> {
         let factor = config.replication_factor?;
-        let non_default = config.min_insync_replicas.filter(|min_isr| *min_isr != default_min_isr(factor));
-        Some(Self { factor, min_isr: config.requested_min_insync_replicas().or(non_default) })
+        // Without a request, the effective value is worth keeping only if the factor does not imply it.
+        let effective = config.min_insync_replicas.filter(|min_isr| *min_isr != default_min_isr(factor));
+        Some(Self { factor, min_isr: config.requested_min_insync_replicas().or(effective) })
     }
 
     /// Returns the change that stores these counts for the topic `id`, or `None` for a topic with one replica, which is
@@ -54,6 +59,8 @@ impl ReplicaCounts {
 
     /// Returns `config` as it is once the topic has all these replicas.
     pub(in crate::metadata::state_machine) fn applied_to(self, config: &TopicConfig) -> TopicConfig {
+        // `config_awaiting_replicas` has stored `self.min_isr` in `config` as the requested value, so it is read from
+        // there.
         let min_isr = config.requested_min_insync_replicas().unwrap_or(default_min_isr(self.factor));
         config.clone().with_replica_counts(self.factor, min_isr.min(self.factor))
     }
@@ -82,6 +89,7 @@ impl MetadataImage {
         let original = ReplicaCounts::read(&self.settings, topic.id)?;
         let mut config = topic.config.clone();
         if let Some(min_isr) = original.min_isr {
+            // Store it as the requested value, which outlasts the effective value of 1 that is set below.
             config = config.min_insync_replicas(min_isr);
         }
         let mut config = config.with_replica_counts(1, 1);

@@ -77,14 +77,17 @@ pub(super) fn register(
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
     let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
         change.mark_online(node);
+        // The node repeats this warning until it knows that the controller has recorded it, so even a clean start can
+        // carry it. It is harmless if the topic's committed records were always synced.
         let may_have_lost_records =
             previous_run.may_have_lost_unsynced_writes && !topic.sync_history.covers(change.current());
-        // Either call below removes the replica from the ISR and the eligible leaders. `mark_suspect` also records that
-        // there is a concrete sign of data loss, which matters if an election has to compare logs.
-        if start == StartKind::OtherDirectory || may_have_lost_records {
-            change.mark_suspect(node);
-        } else if start == StartKind::Unclean {
-            change.distrust(node);
+        // Both `distrust` and `mark_suspect` remove the replica from the ISR and the eligible leaders. `mark_suspect`
+        // also records that there is a concrete sign of data loss, which matters if an election has to compare logs.
+        match start {
+            StartKind::Clean | StartKind::Unclean if may_have_lost_records => change.mark_suspect(node),
+            StartKind::Clean => {}
+            StartKind::Unclean => change.distrust(node),
+            StartKind::OtherDirectory => change.mark_suspect(node),
         }
     });
     events.extend(partition_events);
@@ -95,7 +98,7 @@ pub(super) fn register(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StartKind {
     /// The node is new, or its previous process stopped cleanly.
-    Trusted,
+    Clean,
     /// The node has the same directory, but its previous process did not stop cleanly.
     Unclean,
     /// The directory is new, or was restored from an old copy.
@@ -104,14 +107,14 @@ enum StartKind {
 
 impl StartKind {
     fn of(previous: Option<&NodeImage>, registration: &Registration, previous_run: PreviousRun) -> Self {
-        let Some(previous) = previous else { return Self::Trusted };
+        let Some(previous) = previous else { return Self::Clean };
         if previous.registration.directory_id != registration.directory_id {
             return Self::OtherDirectory;
         }
         let mut stopped_cleanly = previous_run.clean_node_epoch == Some(previous.epoch);
         mutants::inject!(CLUSTER_TRUSTS_STALE_EPOCH, stopped_cleanly |= previous_run.clean_node_epoch.is_some());
         if stopped_cleanly {
-            return Self::Trusted;
+            return Self::Clean;
         }
         // The node has earlier reported that its directory has the metadata up to the version `stored_epoch`. A
         // directory with older metadata must therefore be an old copy.
@@ -137,18 +140,20 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
 /// Suppose that this cluster has started from copies of another cluster's directories. Its metadata then still lists
 /// the original's nodes as active, at the original's addresses, and a new controller presumes that they are running. A
 /// node that registered now would connect to those addresses, and would direct its Kafka clients to them.
+///
+/// Peer addresses and client addresses are checked separately. A node that registers no address of one kind is treated
+/// like a node with a new address of that kind.
 fn check_new_address_may_join(image: &MetadataImage, registration: &Registration, now: MonotonicTime) -> Result<()> {
     let Registration { id, peer_address, client_address, .. } = registration;
     let previous = image.node(*id).map(|node| &node.registration);
-    let keeps_peer_address = peer_address.is_some() && previous.is_some_and(|old| old.peer_address == *peer_address);
-    let keeps_client_address =
+    let is_peer_address_known = peer_address.is_some() && previous.is_some_and(|old| old.peer_address == *peer_address);
+    let is_client_address_known =
         client_address.is_some() && previous.is_some_and(|old| old.client_address == *client_address);
     for other in image.nodes().filter(|other| other.is_active() && other.registration.id != *id) {
         let other = &other.registration;
-        // Peer addresses and client addresses are checked separately. `other` matters only if it has an address of a
-        // kind for which the registering node does not keep its previous address.
-        let needs_contact = (other.peer_address.is_some() && !keeps_peer_address)
-            || (other.client_address.is_some() && !keeps_client_address);
+        let may_mislead_node = !is_peer_address_known && other.peer_address.is_some();
+        let may_mislead_clients = !is_client_address_known && other.client_address.is_some();
+        let needs_contact = may_mislead_node || may_mislead_clients;
         let has_made_contact = image.sessions.live_session_origin(other.id, now) == Some(SessionOrigin::Contact);
         if needs_contact && !has_made_contact {
             return Err(Error::Other(OtherError::NodeUnavailable { node: other.id }));
