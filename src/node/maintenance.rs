@@ -1,6 +1,7 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
 //! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints, erase
-//! the journal's copies of records, and scrub (verify stored records).
+//! the journal's copies of records, and scrub (verify stored records). They also store the current time, against which
+//! the next run checks its clock, and write today's default settings into the topics of earlier releases.
 //!
 //! A process can end before retention is first due. Retention therefore *catches up*, which means that it runs outside
 //! its schedule. It does so when a log closes after a *short run* of less than [`SHORT_RUN`], and soon after opening if
@@ -67,6 +68,8 @@ pub(crate) struct Maintenance {
     /// When retention must catch up, or `None` if no catch-up is pending.
     catch_up_at: Mutex<Option<MonotonicTime>>,
     next_defaults_attempt: Mutex<MonotonicTime>,
+    /// The configurations that topics had before today's defaults were written into them. `Log::ensure_topic` uses them
+    /// to give a topic a former default back, if the application asks for that value.
     former_configs: FormerConfigs,
 }
 
@@ -242,8 +245,11 @@ impl Maintenance {
         }
     }
 
-    /// Writes today's defaults into the topics that an earlier release has created, so that a rollback to that release
-    /// does not change their settings. In a cluster, this does not wait for the controller.
+    /// Writes today's defaults into the topics that an earlier release has created. In a cluster, this does not wait
+    /// for the controller.
+    ///
+    /// A topic that stores no value for a setting follows the default of whichever release is running. For example,
+    /// `retention.ms` has no limit today, but would be seven days again after a rollback. A stored value is kept.
     pub(crate) fn start_storing_defaults(&self) {
         let image = self.metadata.image();
         let mut next_attempt = self.next_defaults_attempt.lock();
@@ -270,7 +276,8 @@ impl Maintenance {
     }
 
     /// Stores the defaults of old topics, and the current time, against which the next run checks its clock. A failure
-    /// is only logged, because it loses no data.
+    /// is only logged, because it loses no data. The former configurations are not remembered here, because they last
+    /// only until the log closes.
     pub(crate) fn store_before_close(&self) {
         let image = self.metadata.image();
         let deadline = self.env.request_deadline();
@@ -336,6 +343,8 @@ impl Worker for Maintenance {
         if catch_up.is_some() {
             let group_offsets = self.prepare_catch_up();
             self.retention.catch_up(&group_offsets, self.log_manager.reclaimer());
+            // The previous run did not close the log. If every run ended in a power loss, an unsynced time might never
+            // reach the disk, so sync this one.
             if let Err(error) = self.run_if_open(|| self.env.clock_monitor().store_durably(self.env.storage(), now)) {
                 report_error!(self.env, &error, "failed to store the time");
             }

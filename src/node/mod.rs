@@ -331,61 +331,70 @@ impl Node {
         self.env.check_not_forked()?;
         let Some(mut close_result) = self.lock_for_close() else { return Ok(()) };
         self.closing_reason.get_or_init(|| reason);
+        let short_run = self.prepare_to_close();
+        let was_open = self.env.mark_closed(reason);
+        if !was_open {
+            // An earlier call has already closed the node.
+            return close_result.clone();
+        }
+        self.stop_components(reason, short_run.as_ref());
+        *close_result = self.close_directory(reason);
+        close_result.clone()
+    }
+
+    /// Runs the steps of a close for which the node must still serve requests. A repeated close calls this too, but
+    /// then neither stores the defaults and the time, nor applies retention, nor hands over leaderships.
+    fn prepare_to_close(&self) -> Option<ShortRun> {
         // A commit that includes a consumer's offsets must finish before that consumer leaves its group.
         self.scheduler.finish_commits();
         if let Some(peers) = self.peers() {
             peers.drain();
         }
-        let short_run_offsets = self.prepare_short_run_close();
+        let short_run = self.prepare_short_run_close();
         if !self.scheduler.is_background_thread() && self.env.check_open().is_ok() {
             self.maintenance.store_before_close();
         }
-        let apply_retention = || {
-            if let Some(offsets) = &short_run_offsets {
-                self.maintenance.finish_short_run(offsets);
-            }
-        };
         if let Some(member) = self.controller.cluster() {
             // Only leaders apply retention, so it must run before this node gives up its leaderships.
-            apply_retention();
+            if let Some(short_run) = &short_run {
+                self.maintenance.finish_short_run(&short_run.group_offsets);
+            }
             member.leave();
         }
-        let was_open = self.env.mark_closed(reason);
-        if !was_open {
-            return close_result.clone();
+        short_run
+    }
+
+    /// Returns `None` if retention and compaction do not run during this close: the run was not short, the node has
+    /// already closed or failed, or this is a background thread.
+    fn prepare_short_run_close(&self) -> Option<ShortRun> {
+        // A background thread may be closing the log from within the work that retention would wait for.
+        if self.scheduler.is_background_thread() {
+            return None;
         }
+        let group_offsets = self.maintenance.prepare_close()?;
+        Some(ShortRun { group_offsets })
+    }
+
+    /// Stops the clients, the threads, the network and the controller of a node that is marked as closed.
+    fn stop_components(&self, reason: CloseReason, short_run: Option<&ShortRun>) {
         self.scheduler.close();
-        // A standalone log applies retention here instead, because closing the scheduler has made its producers write
-        // their last batches.
-        if self.controller.cluster().is_none() {
-            apply_retention();
+        // A standalone log applies retention only now, because closing the scheduler has made its producers write their
+        // last batches.
+        if self.controller.cluster().is_none()
+            && let Some(short_run) = short_run
+        {
+            self.maintenance.finish_short_run(&short_run.group_offsets);
         }
         if let Some(peers) = self.peers() {
             peers.shut_down();
         }
-        let was_short_run = short_run_offsets.is_some();
-        if was_short_run {
+        if short_run.is_some() {
             self.maintenance.compact_after_short_run();
         }
         match self.controller.mode() {
             ControllerMode::Standalone(controller) => controller.close(),
             ControllerMode::Cluster(member) => member.close(reason),
         }
-        *close_result = self.close_directory(reason);
-        close_result.clone()
-    }
-
-    /// Prepares the close of a log that was open so briefly that retention and compaction may never have run. They then
-    /// run during the close. Retention needs the committed offsets of the groups with holds, so this fetches and
-    /// returns them while the coordinators still answer.
-    ///
-    /// Returns `None` if retention and compaction do not run during this close.
-    fn prepare_short_run_close(&self) -> Option<HeldGroupOffsets> {
-        // A background thread may be closing the log from within the work that retention would wait for.
-        if self.scheduler.is_background_thread() {
-            return None;
-        }
-        self.maintenance.prepare_close()
     }
 
     /// Closes the partitions and the log directory. Also fails if the application has not seen a producer's failure.
@@ -607,6 +616,13 @@ impl Node {
             log_dir: self.log_manager.log_dir(),
         }
     }
+}
+
+/// A run of the log that was so brief that retention and compaction may never have run. They then run during the close.
+struct ShortRun {
+    /// The committed offsets of the groups with holds, which retention needs. They are fetched early in the close,
+    /// while the coordinators still answer.
+    group_offsets: HeldGroupOffsets,
 }
 
 impl Drop for Node {

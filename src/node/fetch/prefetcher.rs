@@ -7,6 +7,9 @@
 //! 2. [`Prefetcher::send`] groups the demands by node, and starts the requests in the background.
 //! 3. [`Prefetcher::receive`] stores each result in its partition, where it stays until a poll returns it.
 //!
+//! A fetch normally asks for as many bytes as one `Consumer::poll` takes from the partition. If the node is far away,
+//! the prefetcher *reads ahead*: it asks for a multiple of that size, so that one round trip supplies several polls.
+//!
 //! An `index` is a partition's position in the assignment, not its number within its topic. An *idle poll* is one that
 //! is waiting for records.
 
@@ -70,7 +73,8 @@ pub(crate) trait AssignedPartition {
     /// Returns the node that serves the partition and what is needed from it, or `None` if there is no leader.
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)>;
 
-    /// Returns the lookup that the partition needs, if any.
+    /// Returns the query of [`Demand::Lookup`], if the partition needs a lookup. Unlike [`Self::demand`], this needs no
+    /// leader. When a result arrives, the prefetcher calls this to check that the partition still needs that lookup.
     fn lookup_query(&self) -> Option<PartitionQuery<Lookup>>;
 
     /// Stores the result of the query in [`Demand::Fetch`]. `receive_round` is a counter that increases each time the
@@ -102,16 +106,19 @@ pub(crate) enum Demand {
         /// The `receive_round` in which the partition last received records. A new fetch session puts the partitions
         /// that have waited longest first (KIP-74).
         last_served_round: u64,
-        /// Whether the fetch may wait for new records, because the previous one returned all that the node had.
+        /// Whether the node may hold the request until it has new records (a *long poll*), because the previous fetch
+        /// returned all that the node had.
         can_long_poll: bool,
-        /// The most polls for which to fetch records at once.
+        /// Limits reading ahead. With a value of 4, the fetch may ask for up to four times the `max_bytes` of `query`,
+        /// which is enough for four calls of `Consumer::poll`.
         max_polls: u32,
     },
     /// The partition needs no request until a poll has returned its buffered result.
     Buffered {
         /// The size of the batches that no poll has decoded yet.
         bytes: usize,
-        /// Whether the result was read ahead, and will last for several more polls.
+        /// Whether the result will last for several more polls. If not, the partition will soon need a fetch. The
+        /// prefetcher then postpones a long poll to the same node, because it would have to replace that request.
         is_read_ahead: bool,
     },
     /// The partition needs no request, for example because it is paused.

@@ -227,21 +227,13 @@ impl ReadService {
         result
     }
 
-    /// Returns the statistics of each partition, or, if the query has a [`LocateSpec`], measures how far a group's
-    /// committed offset is from the end of the log.
+    /// Answers two kinds of query, which share one request:
+    ///
+    /// - Without a [`LocateSpec`], returns a summary of the partition.
+    /// - With one, measures how far a group's committed offset is from the end of the log.
     pub(crate) async fn stats(&self, queries: &[PartitionQuery<Option<LocateSpec>>]) -> Vec<Result<LeaderStats>> {
         let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
-        let now = self.executor.now();
-        for (query, result) in queries.iter().zip(&mut results) {
-            if query.spec.is_none()
-                && let Ok(stats) = result
-            {
-                stats.leader_epoch = query.leader_epoch;
-                stats.copied_offset =
-                    query.replica(&self.topics).ok().and_then(|replica| replica.role()?.copied_offset());
-                stats.losses = self.losses.get(query.partition_id(), now);
-            }
-        }
+        self.complete_summaries(queries, &mut results);
         // An offset that seems to be beyond this log may exist on a newer leader, so such a result needs confirmation.
         let seems_beyond_log = |spec: &Option<LocateSpec>, stats: &LeaderStats| {
             let Some(spec) = spec else { return false };
@@ -249,6 +241,18 @@ impl ReadService {
         };
         self.confirm(queries, &mut results, seems_beyond_log).await;
         results
+    }
+
+    /// Adds the fields that the partition does not know to the result of each query without a [`LocateSpec`].
+    fn complete_summaries(&self, queries: &[PartitionQuery<Option<LocateSpec>>], results: &mut [Result<LeaderStats>]) {
+        let now = self.executor.now();
+        for (query, result) in queries.iter().zip(results) {
+            let (None, Ok(summary)) = (query.spec, result) else { continue };
+            summary.leader_epoch = query.leader_epoch;
+            summary.copied_offset =
+                query.replica(&self.topics).ok().and_then(|replica| replica.role()?.copied_offset());
+            summary.losses = self.losses.get(query.partition_id(), now);
+        }
     }
 
     /// Calls `read` with the local leader of each query. A read may have to load indexes or decompress batches.
@@ -330,8 +334,10 @@ impl ReadService {
 
 /// Returns whether the followers have shown that `leader` still led its partition after `read_at`.
 fn is_confirmed_after(leader: &Replica, read_at: MonotonicTime) -> bool {
-    // A leader that no other replica can replace returns the time that is passed in. The maximum thus confirms it.
-    let Some(confirmed_at) = leader.leadership_confirmed_at(MonotonicTime(u64::MAX)) else { return false };
+    // The result is the earliest of `limit` and the times at which each electable follower last followed this leader.
+    // Set no limit, so that a leader without such followers, which nobody can replace, is always confirmed.
+    let limit = MonotonicTime(u64::MAX);
+    let Some(confirmed_at) = leader.leadership_confirmed_at(limit) else { return false };
     // Two equal clock readings do not show which event came first, so the confirmation must be strictly later.
     confirmed_at > read_at
 }

@@ -23,7 +23,10 @@ pub(crate) struct LocateSpec {
 
 /// The state of a partition on its leader.
 ///
-/// A query with a [`LocateSpec`] fills in `location`. A query without one fills in the rest.
+/// This is the reply to two kinds of query, which share one message. Each leaves the other's fields at their defaults:
+///
+/// - A query with a [`LocateSpec`] fills in `location`, and `segments` if it asks for them.
+/// - A query without one fills in all other fields, which summarize the partition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderStats {
     pub(crate) stats: PartitionStats,
@@ -47,6 +50,8 @@ pub(crate) struct LeaderStats {
 }
 
 impl LeaderStats {
+    /// Reads the fields that `partition` knows. For a summary, `ReadService::complete_summaries` then adds
+    /// `leader_epoch`, `losses` and `copied_offset`.
     pub(super) fn read(partition: &Partition, locate: Option<LocateSpec>) -> Result<Self> {
         match locate {
             Some(spec) if spec.lists_segments => {
@@ -64,6 +69,9 @@ impl LeaderStats {
         }
     }
 
+    /// Fills in `location`. Its `next_timestamp` is `None` if there is no unread record, if the client has cached the
+    /// timestamp, or if the record cannot be read. The client recognizes the first case by the offsets in `location`,
+    /// and the second by its own cache. Otherwise, it treats the timestamp as unknown.
     fn locate(partition: &Partition, LocateSpec { offset, last_epoch, cached_offset, .. }: LocateSpec) -> Result<Self> {
         let mut location = OffsetLocation::find(partition, offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
