@@ -7,6 +7,11 @@
 //! - The replica has a *fault*: a sign that a data object, or the *manifest* that lists the objects, is missing,
 //!   corrupt or not this log's. A fault stops evictions until an inspection finds that the problem is gone.
 //!
+//! A [`Fault`] names the part of the bucket that is in doubt: the manifest, or the object at an offset. At first it is
+//! only a suspicion, because a request of this replica or of another has failed. An inspection reads that part again.
+//! If the part is intact, the inspection *dismisses* the fault. Otherwise it *confirms* a fault in the part that it
+//! failed to read, which can be another one, and tries again after a pause.
+//!
 //! `src/guide/design/tiering.md` explains the design.
 
 use std::ops::Range;
@@ -113,9 +118,11 @@ impl Inspection {
                 self.partition.tiered_log().update_faults(self.prefix.tier, |faults| faults.dismiss(fault));
                 continue;
             };
+            // If the store has merely failed to answer, the faults stay as they are.
             if is_fault(&error) {
                 self.partition.tiered_log().update_faults(self.prefix.tier, |faults| {
-                    // Without the manifest, the inspection has not reached the object that `fault` names.
+                    // A damaged object takes the place of `fault`. An unusable manifest does not, because the
+                    // inspection has then not reached the object that `fault` may name.
                     if part != Fault::Manifest {
                         faults.dismiss(fault);
                     }
@@ -164,20 +171,23 @@ impl Inspection {
         Ok(())
     }
 
-    /// Fails unless the bucket is this log's, and has a manifest that reaches the offset that the leader has confirmed.
+    /// Fails unless the bucket is this log's, and has a manifest that lists all records that the leader has found
+    /// there.
     async fn read_manifest(&self, bucket: Bucket) -> Result<ManifestReader, Error> {
         let prefix = self.prefix;
-        let confirmed_end = self.partition.tier().confirmed_end();
+        // The leader has found the records below this offset in the bucket. Unlike the tiered offset, it is 0 again
+        // after a restart.
+        let found_end = self.partition.tier().confirmed_end();
         let tiered_offset = self.partition.tiered_offset().unwrap_or_default();
-        if tiered_offset == Offset::ZERO && confirmed_end == Offset::ZERO {
+        if tiered_offset == Offset::ZERO && found_end == Offset::ZERO {
             // Nothing was uploaded, so the manifest need not exist yet.
             return Ok(ManifestReader::new(bucket, prefix, Arc::default()));
         }
         self.gate.check_listed(prefix, Duration::ZERO).await?;
         let read = move |_: &Bucket| {
             let manifest = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(&bucket, prefix))?.value;
-            if manifest.end < confirmed_end {
-                return Err(manifest_outdated(&bucket, prefix, manifest.end..confirmed_end));
+            if manifest.end < found_end {
+                return Err(manifest_outdated(&bucket, prefix, manifest.end..found_end));
             }
             Ok(ManifestReader::new(bucket, prefix, Arc::new(manifest)))
         };

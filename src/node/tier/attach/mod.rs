@@ -34,27 +34,32 @@ pub(super) async fn attach(
     partitions: &[Arc<LedPartition>],
     mode: AttachMode,
 ) -> Result<AttachReport> {
+    // The gate checks that the bucket is this log's, and caches the catalog for the uploaders.
     let gate = &controller.gate;
     let remote = &gate.remote;
     let mut report = AttachReport::default();
+    // Requests through `waiting_bucket` are repeated with pauses, so they outlast a short outage of the store.
     let found =
         remote.call_with(&remote.waiting_bucket, |bucket| bucket.load_even_if_corrupt::<Catalog>(CATALOG_KEY)).await?;
     let image = controller.latest_image().await?;
+    // If the metadata records no bucket yet, the log has uploaded nothing that could be missing.
     let Some(identity) = image.bucket() else { return Ok(report) };
     gate.check_may_write()?;
     if let Some(catalog) = &found.value {
         check_owner(&remote.bucket, catalog, identity)?;
     }
-    let is_catalog_current = match &found.value {
-        Some(catalog) if catalog.owner_epoch == identity.owner_epoch => {
-            gate.check_not_ahead(catalog, &image)?;
-            catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none()
-        }
-        _ => false,
-    };
+    // The *owner epoch* counts the takeovers of the bucket. A catalog from another one is always rewritten.
+    let own_catalog = found.value.as_ref().filter(|catalog| catalog.owner_epoch == identity.owner_epoch);
+    if let Some(catalog) = own_catalog {
+        gate.check_not_ahead(catalog, &image)?;
+    }
+    let is_catalog_current = own_catalog.is_some_and(|catalog| {
+        catalog.metadata_version == image.catalog_version() && find_contradiction(catalog, &image).is_none()
+    });
     let conflicts = obsolete_conflicts(remote, partitions).await?;
 
-    // Rewriting the catalog must not wait for a download of the whole history.
+    // Rewriting the catalog must not wait for a download of the whole history. In that case, the surveys normally
+    // download only the *replaceable* objects, whose records are still on the disk.
     let verify = if is_catalog_current { Verify::All } else { Verify::Replaceable };
     let mut surveys = Vec::new();
     for led in partitions {
@@ -64,8 +69,13 @@ pub(super) async fn attach(
         }
         let writer =
             Writer { owner_epoch: identity.owner_epoch, leader_epoch: led.epoch, id: remote.env().next_seed() };
+        // Each writer of a manifest has a higher claim number than the previous one. If an earlier attach has given up
+        // lost records, it has stored its number in the metadata. A manifest with a lower number is outdated.
         let min_claim = write_marks::get(&image, &led.prefix.manifest_key()).unwrap_or(0);
-        let Some(survey) = Survey::run(led, writer, min_claim, verify).await? else { continue };
+        let Some(survey) = Survey::run(led, writer, min_claim, verify).await? else {
+            // The partition's objects are intact.
+            continue;
+        };
         let lost = survey.lost_offsets(led.partition().log_start_offset());
         check_followers_lack(led, &lost)?;
         if !lost.is_empty() {

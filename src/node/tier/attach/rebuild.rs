@@ -14,7 +14,7 @@ use crate::node::tier::upload::led_partition::LedPartition;
 use crate::partition::{Partition, UploadReader};
 use crate::tiering::bucket::Replacement;
 use crate::tiering::format::{DataObject, Encoded, Manifest, ObjectId};
-use crate::types::{Offset, Timestamp};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// Keeps a number that is taken from the clock far below the limit of the format.
 const MAX_CLOCK_NUMBER: i64 = 1 << 47;
@@ -81,18 +81,10 @@ impl ManifestBuilder {
         let mut manifest = self.draft.manifest;
         let Some(last) = manifest.objects.last().copied() else { return Ok(manifest) };
         manifest.end = last.end;
-        let partition = self.led.partition();
-        // A log that has lost its directory counts its epochs from zero again, but they must not decrease.
         let uploaded_epoch = survey.epochs.last().map_or_default(|(epoch, _)| *epoch);
-        let continues_objects = self.led.replica.is_standalone() && partition.log_end_offset() >= last.end;
-        if continues_objects && partition.leader_epoch() < uploaded_epoch {
-            partition.begin_leader_epoch(uploaded_epoch)?;
-            // Records may have been appended since the survey.
-            if partition.downloader().continues_before_epoch(last.end, Some(uploaded_epoch))? {
-                return Err(Error::LogChanged { offset: last.end });
-            }
-        }
-        manifest.epochs = partition.tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
+        raise_leader_epoch(&self.led, last.end, uploaded_epoch)?;
+        // If the log ends before the objects do, only the bucket knows all their epochs.
+        manifest.epochs = self.led.partition().tiered_log().epochs_up_to(last.end).unwrap_or(survey.epochs);
         manifest.epochs.retain(|(_, start)| *start < last.end);
         if let Some(previous) = survey.previous.value
             && previous.end == last.end
@@ -138,4 +130,21 @@ impl ManifestBuilder {
         self.next_number += 1;
         ObjectId { start, claim: self.draft.manifest.claim, number }
     }
+}
+
+/// Raises the leader epoch of a standalone log to that of the last uploaded record, if the log reaches `uploaded_end`.
+///
+/// A log that has lost its directory counts its epochs from zero again, but epochs must not decrease along the log.
+/// Suppose that the objects end at offset 400 in epoch 5, and that the log is in epoch 0. The log then begins epoch 5.
+/// If it has appended offset 400 in epoch 0 since the survey, it is too late for that, and this function fails.
+fn raise_leader_epoch(led: &LedPartition, uploaded_end: Offset, uploaded_epoch: LeaderEpoch) -> Result<()> {
+    let partition = led.partition();
+    let appends_after_objects = led.replica.is_standalone() && partition.log_end_offset() >= uploaded_end;
+    if appends_after_objects && partition.leader_epoch() < uploaded_epoch {
+        partition.begin_leader_epoch(uploaded_epoch)?;
+        if partition.downloader().continues_before_epoch(uploaded_end, Some(uploaded_epoch))? {
+            return Err(Error::LogChanged { offset: uploaded_end });
+        }
+    }
+    Ok(())
 }

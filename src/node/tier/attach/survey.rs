@@ -30,6 +30,9 @@ pub(super) struct Survey {
     pub(super) last_claim: u64,
     pub(super) log_start: Offset,
     /// The offsets below `log_start` that the previous manifest lists, but that an earlier attach has given up as lost.
+    ///
+    /// Suppose that an attach to another bucket gave up 0..100, so that the log now starts at 100. This bucket's older
+    /// manifest still lists 0..400. The new manifest will drop 0..100 here too, so those offsets are reported as lost.
     abandoned: Option<Range<Offset>>,
     /// These cover the offsets from `log_start` on without gaps.
     pub(super) pieces: Vec<Piece>,
@@ -115,6 +118,24 @@ enum LocalState {
     Incomplete,
 }
 
+impl LocalState {
+    fn of(led: &LedPartition, local_end: Offset) -> Self {
+        // The replica has been elected, but has not taken over yet or has resigned.
+        if !led.is_leading() {
+            return Self::Incomplete;
+        }
+        // The log has damage that the bucket may be able to repair.
+        if led.partition().dir().awaits_download() {
+            return Self::Incomplete;
+        }
+        // The log is empty, as it is after the loss of its directory.
+        if local_end == Offset::ZERO {
+            return Self::Incomplete;
+        }
+        Self::Authoritative
+    }
+}
+
 impl<'a> Surveyor<'a> {
     fn new(
         led: &'a LedPartition,
@@ -133,13 +154,12 @@ impl<'a> Surveyor<'a> {
         // The log and the manifest have the same leader epochs, and thus the same records, below this offset.
         let matching_end = partition.log_state().matching_end(&manifest);
         if !led.is_leading() && matching_end < manifest.end {
-            // An unclean leader may have other records than those that were uploaded.
+            // The replica has been elected, but is not acting as the leader. If the election was unclean, it may have
+            // other records than those that were uploaded.
             local.end = matching_end;
         }
         let stored = bucket.list_data_objects(led.prefix)?.into_iter().collect();
-        let has_repairable_damage = || partition.dir().awaits_download();
-        let is_incomplete = !led.is_leading() || has_repairable_damage() || local.end == Offset::ZERO;
-        let local_state = if is_incomplete { LocalState::Incomplete } else { LocalState::Authoritative };
+        let local_state = LocalState::of(led, local.end);
         let uploaded = partition.log_start_offset().max(manifest.log_start)..manifest.end.max(tiered_offset);
         let is_manifest_current = found.is_some() && manifest.end >= tiered_offset;
         Ok(Self { led, verify, bucket, manifest, is_manifest_current, stored, uploaded, local, local_state })
@@ -209,7 +229,7 @@ impl<'a> Surveyor<'a> {
             }
             let Some(scanned) = self.scan(id)? else { continue };
             if position < scanned.entry.end && scanned.entry.end <= gap.end {
-                self.adopt(&scanned)?;
+                self.check_and_learn_epochs(&scanned)?;
                 position = scanned.entry.end;
                 objects.push(scanned.entry);
             }
@@ -218,11 +238,12 @@ impl<'a> Surveyor<'a> {
     }
 
     /// Compares an unlisted object with the local log, and learns its leader epochs.
-    fn adopt(&mut self, scanned: &ScannedObject) -> Result<()> {
+    fn check_and_learn_epochs(&mut self, scanned: &ScannedObject) -> Result<()> {
         let entry = scanned.entry;
         if entry.end > self.local.start {
             let last_batch = scanned.headers.last().filter(|header| header.next_offset() == entry.end);
             let last_batch_checksum = last_batch.and_then(original_checksum);
+            // `check_history` takes a manifest, so make up one that lists only this object.
             self.check_history(&Manifest {
                 end: entry.end,
                 objects: vec![entry],

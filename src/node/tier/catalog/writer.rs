@@ -59,7 +59,8 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &Trigger) {
             if is_first_write || !image.retired_tiers().is_empty() {
                 sweeper.fire();
             }
-            confirm(client, &image, identity).await
+            confirm(client, &image, identity).await?;
+            remove_unused_sequence_files(&client.gate.remote, &image).await
         };
         match update.await {
             Ok(()) => {
@@ -122,11 +123,15 @@ pub(super) async fn describe(
 }
 
 /// Fails if another copy of a standalone log has written to a tier that this one wants to delete.
+///
+/// Each version of a partition's manifest has a sequence number. A standalone log records that number on its disk, in a
+/// *sequence file*, before it writes the version. A manifest with a higher number thus comes from another copy. A
+/// cluster has no sequence files, and is not checked.
 pub(crate) async fn check_last_writer(remote: &Remote, tier: TierId) -> Result<()> {
-    let Some(sequences) = &remote.sequences else { return Ok(()) };
-    let files = Arc::clone(sequences);
+    let Some(sequence_files) = &remote.sequences else { return Ok(()) };
+    let files = Arc::clone(sequence_files);
     for prefix in remote.call(move |_| files.partitions_of(tier)).await? {
-        let files = Arc::clone(sequences);
+        let files = Arc::clone(sequence_files);
         let check = move |bucket: &Bucket| match bucket.manifest(prefix) {
             Ok(Some(stored)) => files.check(bucket, prefix, &stored.value),
             // A topic can be deleted even if its manifests are unusable.
@@ -144,8 +149,12 @@ async fn confirm(client: CatalogClient<'_>, image: &MetadataImage, identity: Buc
     if !identity.is_published || !deleted.is_empty() {
         client.controller.execute(Command::ConfirmCatalog { deleted }).await?;
     }
-    let remote = &client.gate.remote;
-    let Some(sequences) = remote.sequences.clone() else { return Ok(()) };
+    Ok(())
+}
+
+/// Removes a standalone log's [sequence files](check_last_writer) for the tiers that no topic of `image` has.
+async fn remove_unused_sequence_files(remote: &Remote, image: &MetadataImage) -> Result<()> {
+    let Some(sequence_files) = remote.sequences.clone() else { return Ok(()) };
     let tiers: Vec<_> = image.topics().filter_map(|topic| topic.tier).collect();
-    remote.call(move |_| sequences.retain(&tiers)).await
+    remote.call(move |_| sequence_files.retain(&tiers)).await
 }

@@ -72,7 +72,8 @@ impl Committer {
         self.commit().await
     }
 
-    /// Keeps the manifest up to date. Returns `Ok` once it is [worth replacing](is_worth_replacing).
+    /// Keeps the manifest up to date. Returns `Ok` once it is [worth replacing](is_worth_replacing). The uploader then
+    /// compares the log with the uploaded records if necessary, claims the manifest again, and only then replaces them.
     pub(crate) async fn run(&mut self) -> Result<()> {
         let mut backoff = StoreBackoff::default();
         loop {
@@ -110,10 +111,16 @@ impl Committer {
     fn has_periodic_work(&self) -> bool {
         let partition = self.led.partition();
         let manifest = &self.draft.manifest;
-        // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
-        let is_partition_behind =
-            partition.tier().manifest().is_none() || partition.log_start_offset() < manifest.log_start;
-        is_partition_behind || is_worth_replacing(&self.led, manifest)
+        // A partition forgets the manifest when it is reopened. `publish` must then supply it again.
+        if partition.tier().manifest().is_none() {
+            return true;
+        }
+        // A partition adopts the manifest's log start offset only as far as its high watermark. `prepare_retention`
+        // must therefore try again until the high watermark has caught up.
+        if partition.log_start_offset() < manifest.log_start {
+            return true;
+        }
+        is_worth_replacing(&self.led, manifest)
     }
 
     fn has_changes(&self) -> bool {
@@ -231,7 +238,10 @@ impl Committer {
     /// Returns whether the draft neither expires nor replaces any object of the committed manifest.
     fn only_adds_records(&self) -> bool {
         let committed = self.objects.lock().in_use().manifest;
-        self.draft.manifest.log_start == committed.log_start && !self.draft.garbage.needs_sweep
+        let expires_records = self.draft.manifest.log_start != committed.log_start;
+        // The draft sets this flag when it drops objects without noting their keys, as `replace_objects` makes it do.
+        let drops_objects = self.draft.garbage.needs_sweep;
+        !expires_records && !drops_objects
     }
 
     fn explain_conflict(&self, current: Option<Stored<Manifest>>) -> Error {
@@ -249,7 +259,8 @@ impl Committer {
 pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
     let partition = led.partition();
     // The log may also be small because it has lost records. It may replace the copy only once a comparison of the two
-    // has ruled that out. A comparison that is still due is no obstacle here, because the next claim makes it.
+    // has ruled that out. A comparison that is still due is no obstacle here: `true` only makes `Committer::run`
+    // return, and the uploader makes the comparison before it replaces anything.
     let may_replace = partition.tier().permits(Destruction::Replace) || partition.downloader().is_comparison_due();
     led.is_compacted && may_replace && manifest.bytes() / 2 > partition.stats().bytes
 }

@@ -4,6 +4,10 @@
 //! The records differ if the log's directory is an old or second copy, or has lost records. The check then records a
 //! *conflict*, a lasting note that the manifest contradicts this log. The conflict's [`Scope`] tells how much of the
 //! log is in doubt.
+//!
+//! Each version of a manifest has a sequence number. A standalone log records that number on its disk, in a *sequence
+//! file*, before it writes the version. It can thus recognize its own manifest without comparing records. A cluster has
+//! no sequence files.
 
 use std::sync::Arc;
 
@@ -24,22 +28,31 @@ pub(super) struct HistoryCheck<'a> {
 /// What the log knows about the last records of the manifest.
 #[derive(PartialEq, Eq)]
 enum LastRecords {
+    /// They are below the log's tiered offset.
     KnownToBeUploaded,
-    /// They are not below the local log start offset, so they can be compared with the log.
+    /// The manifest lists them, and they are not below the local log start offset, so the two sides can be compared.
     Comparable,
+    /// They are not below the local log start offset, but the manifest no longer lists any object.
+    DeletedFromBucket,
     /// They have left the disk, although the log does not know of their upload.
     DeletedLocally,
 }
 
 impl HistoryCheck<'_> {
-    /// Fails if the manifest must not be claimed.
+    /// Fails if the manifest must not be claimed. The checks are, in order:
+    ///
+    /// 1. The manifest must reach the tiered offset. Otherwise it is an old version.
+    /// 2. Its offsets, leader epochs and last batch must match the log.
+    /// 3. If either side has deleted the last records, nothing may show that another copy of the log uploaded them.
+    /// 4. In a standalone log, the manifest must not have deleted records that this log has never uploaded.
+    /// 5. If the last records have left the disk, the sequence file must not show another writer.
     pub(super) async fn run(&self) -> Result<()> {
         let led = self.led;
         let tiered_offset = led.partition().tiered_offset().unwrap_or_default();
         if self.manifest.end < tiered_offset {
             return Err(manifest_outdated(&led.remote.bucket, led.prefix, self.manifest.end..tiered_offset));
         }
-        let mut contradiction = self.find_contradiction().await?;
+        let mut contradiction = self.compare_with_log().await?;
         if contradiction.is_none() {
             contradiction = self.find_foreign_records().await?;
         }
@@ -62,16 +75,18 @@ impl HistoryCheck<'_> {
 
     fn last_records(&self) -> LastRecords {
         let partition = self.led.partition();
-        if Some(self.manifest.end) <= partition.tiered_offset() {
+        if partition.tiered_offset().is_some_and(|tiered_offset| self.manifest.end <= tiered_offset) {
             LastRecords::KnownToBeUploaded
-        } else if self.manifest.end > partition.local_log_start_offset() {
-            LastRecords::Comparable
-        } else {
+        } else if self.manifest.end <= partition.local_log_start_offset() {
             LastRecords::DeletedLocally
+        } else if self.manifest.objects.is_empty() {
+            LastRecords::DeletedFromBucket
+        } else {
+            LastRecords::Comparable
         }
     }
 
-    async fn find_contradiction(&self) -> Result<Option<String>> {
+    async fn compare_with_log(&self) -> Result<Option<String>> {
         let compared = Arc::clone(self.manifest);
         match self.led.with_partition(move |partition| partition.downloader().contradiction_with(&compared)).await {
             // The local batch is corrupt, and a standalone log may never be able to repair it. That need not stop the
@@ -90,12 +105,12 @@ impl HistoryCheck<'_> {
     async fn find_foreign_records(&self) -> Result<Option<String>> {
         let partition = self.led.partition();
         match self.last_records() {
-            LastRecords::KnownToBeUploaded => return Ok(None),
-            LastRecords::Comparable if !self.manifest.objects.is_empty() => return Ok(None),
-            LastRecords::Comparable | LastRecords::DeletedLocally => {}
+            LastRecords::KnownToBeUploaded | LastRecords::Comparable => return Ok(None),
+            LastRecords::DeletedFromBucket | LastRecords::DeletedLocally => {}
         }
         let is_own = self.has_written().await?;
         let is_beyond_log = !is_own && self.manifest.end > partition.tier().inherited_end();
+        // An earlier conflict may already blame another copy for this manifest. That holds even if the log has grown.
         let was_foreign = self.led.remote.conflicts.foreign_keys().contains(&self.led.prefix.manifest_key());
         if is_beyond_log || was_foreign {
             let end = self.manifest.end;
@@ -107,6 +122,7 @@ impl HistoryCheck<'_> {
     async fn record_conflict(&self) -> Result<()> {
         let is_own = self.has_written().await?;
         let scope = if is_own {
+            // The log wrote the manifest, and has lost records since. Only the partition's own files are in doubt.
             Scope::Files
         } else if self.relies_on_one_replica() {
             Scope::Partition
@@ -127,16 +143,18 @@ impl HistoryCheck<'_> {
         image.is_cluster() && topic.is_none_or(|topic| topic.min_insync_replicas() == 1)
     }
 
-    /// Returns `true` if this directory is known to have written the manifest. Only a standalone log records that.
+    /// Returns `true` if this directory is known to have written the manifest. Returns `false` if it has no
+    /// sequence file for the partition.
     async fn has_written(&self) -> Result<bool> {
         let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(false) };
         let prefix = self.led.prefix;
         let recorded = self.led.remote.call(move |_| sequences.get(prefix)).await?;
         let has_same_owner = self.manifest.writer.owner_epoch == self.gate.metadata.image().owner_epoch();
-        Ok(has_same_owner && recorded >= Some(self.manifest.sequence))
+        Ok(has_same_owner && recorded.is_some_and(|sequence| sequence >= self.manifest.sequence))
     }
 
-    /// Fails if another copy of a standalone log has written the manifest.
+    /// Fails, and records a conflict, if another copy of the log is known to have written the manifest. Without a
+    /// sequence file the writer is unknown, so this succeeds although [`Self::has_written`] returns `false`.
     async fn check_last_writer(&self) -> Result<()> {
         let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
         let prefix = self.led.prefix;

@@ -1,9 +1,12 @@
 //! Claims the manifest of a partition, and runs the tasks that need the claim.
 //!
 //! The *manifest* is the object that lists the partition's uploaded records. To *claim* it, the leader increments a
-//! counter in it, which makes the next write of any earlier leader fail. Before that, the leader compares the manifest
-//! with its log. A node that has just started waits for these comparisons of all partitions before it writes to the
-//! bucket.
+//! counter in it, which makes the next write of any earlier leader fail. Two steps precede the claim:
+//!
+//! 1. The *history check* makes sure that the manifest does not contradict the log. A node that has just started waits
+//!    for the history checks of all partitions before it writes to the bucket.
+//! 2. If the log may have offset gaps, the *comparison* downloads the uploaded records, to find any that the log has
+//!    lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +77,7 @@ impl Uploader {
                 break error;
             }
             if is_fault(&error) || error.kind() == ErrorKind::Corruption {
-                self.end_failed_comparison().await;
+                self.report_history_check_failed().await;
             }
             self.led.back_off(Activity::Claim, &error, &mut backoff).await;
         };
@@ -82,37 +85,36 @@ impl Uploader {
         // reporting the error, because a background error expires unless it is repeated.
         loop {
             self.led.back_off(Activity::Claim, &fenced, &mut backoff).await;
-            let has_rival = self.is_rightful_writer().await;
-            if has_rival {
+            if self.was_fenced_by_another_copy().await {
                 self.led.remote.conflicts.add(&self.led.prefix.manifest_key(), Scope::Log);
             }
         }
     }
 
     /// Lets the nodes that have just started stop waiting for this partition.
-    fn end_comparison(&self) {
+    fn report_history_checked(&self) {
         if self.led.is_leading() {
             self.led.partition().tiered_log().mark_manifest_seen(self.led.prefix.tier);
             self.controller.gate.startup.progress.fire();
         }
     }
 
-    /// Ends a comparison that has failed, after storing any conflict with the bucket in the metadata, where the waiting
-    /// nodes look for it. Does nothing if the catalog is unusable or the conflict cannot be stored. The next failed
-    /// claim then tries again.
-    async fn end_failed_comparison(&self) {
+    /// Like [`Self::report_history_checked`], but first stores any conflict with the bucket in the metadata, where the
+    /// waiting nodes look for it. Does nothing if the catalog is unusable or the conflict cannot be stored. The next
+    /// failed claim then tries again.
+    async fn report_history_check_failed(&self) {
         if !self.led.partition().tier().awaits_manifest() {
             return;
         }
         let authorization = self.controller.gate.authorize(self.led.prefix, catalog_gate::MAX_AGE).await;
         let Ok(Authorization::Granted { .. }) = authorization else { return };
         let Ok(()) = self.controller.save_conflicts().await else { return };
-        self.end_comparison();
+        self.report_history_checked();
     }
 
     /// Returns `true` if it is certain that neither a takeover nor an election has replaced this leader. Only another
     /// copy of the log can then have fenced it.
-    async fn is_rightful_writer(&self) -> bool {
+    async fn was_fenced_by_another_copy(&self) -> bool {
         let authorization = self.controller.gate.authorize(self.led.prefix, Duration::ZERO).await;
         let Ok(Authorization::Granted { .. }) = authorization else { return false };
         let Ok(image) = self.controller.latest_image().await else { return false };
@@ -134,7 +136,7 @@ impl Uploader {
         self.upload(claimed, plan).await
     }
 
-    /// Compares the manifest with the log. Fails if the manifest must not be claimed.
+    /// Runs the history check and the comparison. Fails if the manifest must not be claimed.
     async fn plan(&self, claimable: &Claimable) -> Result<Plan> {
         let led = &self.led;
         let manifest = &claimable.manifest;
@@ -144,7 +146,7 @@ impl Uploader {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
         HistoryCheck { led, gate: &self.controller.gate, manifest }.run().await?;
-        self.end_comparison();
+        self.report_history_checked();
         self.compare_with_copy(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
         let may_lack_tombstones = led.is_compacted
@@ -153,7 +155,7 @@ impl Uploader {
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
     }
 
-    /// Downloads the records that a standalone log may have lost. Otherwise, the comparison would find that the
+    /// Downloads the records that a standalone log may have lost. Otherwise, the history check would find that the
     /// manifest is ahead of the log, and report a contradiction.
     async fn download_before_claim(&self, manifest: &Manifest) -> Result<()> {
         let partition = self.led.partition();
@@ -193,6 +195,7 @@ impl Uploader {
     fn has_compared(&self, manifest: &Manifest) -> bool {
         let Some(compared) = &self.compared else { return false };
         let has_same_objects = compared.pages == manifest.pages && compared.objects == manifest.objects;
+        // The partition permits a replacement only while its log is known to be complete, and it has no conflict.
         has_same_objects && self.led.partition().tier().permits(Destruction::Replace)
     }
 
@@ -216,9 +219,10 @@ impl Uploader {
         let executor = led.remote.executor();
         let tiered_offset = claimed.value.end;
         let objects = Arc::new(Mutex::new(ClaimObjects::new(Arc::new(claimed.value.clone()))));
-        // An earlier claim of this leader may have uploaded more than the leader has inherited.
-        let inherited_end = led.partition().log_end_offset();
-        let sweeper = Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects), inherited_end };
+        // The sweeper needs the end of the records that may have been uploaded before this claim. That can be beyond
+        // `self.inherited_end`, because this leader may have made an earlier claim.
+        let log_end_at_claim = led.partition().log_end_offset();
+        let sweeper = Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects), inherited_end: log_end_at_claim };
         let _sweeper = executor.spawn(sweeper.run());
         let start_copier = |due| {
             let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
