@@ -50,18 +50,17 @@ impl ClusterDirectory {
         seed: u64,
     ) -> Result<Self> {
         // A sole voter must have been formatted, or be allowed to format itself. A node in a cluster with other voters
-        // need not be, because it can copy the metadata from them.
-        let is_empty = !log_dir.has_metadata_log && !log_dir.is_in_cluster;
-        if config.voters == [node_id] && is_empty && !format_if_empty {
+        // need not be, because it can copy the metadata from them. The rule needs the stored state, but an empty
+        // directory is rejected ahead of it, so that `assign` does not tie that directory to this node.
+        let is_assigned = log_dir.is_in_cluster;
+        let is_empty = !is_assigned && !log_dir.has_metadata_log;
+        if is_empty && config.voters == [node_id] && !format_if_empty {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         let mut directory = Self::assign(log_dir, node_id, config, clock, seed)?;
-        // Check again with the stored voters, which replace the configured ones once the node has joined.
-        let has_joined_cluster = directory.state.log_id.is_some();
-        // A sole voter that has joined and then lost its metadata log must not format itself, which would create
-        // another cluster.
-        let can_run_alone = if has_joined_cluster { log_dir.has_metadata_log } else { format_if_empty };
-        if directory.state.known_voters(config) == [node_id] && !can_run_alone {
+        // The stored voters replace the configured ones once the node has joined.
+        let is_sole_voter = directory.state.known_voters(config) == [node_id];
+        if is_sole_voter && !directory.can_run_alone(log_dir, format_if_empty) {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         let was_clean = log_dir.has_clean_shutdown_file()?;
@@ -74,6 +73,19 @@ impl ClusterDirectory {
         // clean-shutdown file therefore gets the node epoch of the previous run.
         log_dir.set_node_epoch(directory.clean_node_epoch);
         Ok(directory)
+    }
+
+    /// Returns `true` if a sole voter can start on this directory.
+    const fn can_run_alone(&self, log_dir: &LogDir, format_if_empty: bool) -> bool {
+        let has_joined_cluster = self.state.log_id.is_some();
+        if has_joined_cluster {
+            // A voter that has lost its metadata log must not format itself, which would create another cluster.
+            log_dir.has_metadata_log
+        } else {
+            // Formatting a sole voter ends by storing the log id. A metadata log without that id does not count,
+            // because an interrupted `format` can leave one.
+            format_if_empty
+        }
     }
 
     /// Returns the facts from which the controller decides whether this node's replicas may have lost records.

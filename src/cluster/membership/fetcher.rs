@@ -77,6 +77,7 @@ impl MetadataFetcher {
             self.observe_quorum(controller, quorum, response.is_rolled_back)?;
         }
         check_log_id(self.connection.env().directory(), connection.locator().log_id(), Some(response.log_id))?;
+        // `observe_quorum` has already returned for a rollback that another controller may not share.
         if response.is_rolled_back {
             let path = self.connection.env().directory().to_owned();
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogRolledBack });
@@ -106,7 +107,11 @@ impl MetadataFetcher {
     }
 
     /// Passes the quorum state from a response to the locator, which tracks the active controller. Fails if the
-    /// response must be ignored.
+    /// response must be ignored, in which case the fetch is retried.
+    ///
+    /// The *confirmed voters* are the voters of the latest controller that had all of this node's metadata. A rollback
+    /// stops the node only if the responding quorum includes all of them. Otherwise, the others may still have the
+    /// metadata, so the node searches for the controller among the confirmed voters.
     fn observe_quorum(&self, controller: NodeId, quorum: QuorumState, is_rolled_back: bool) -> Result<()> {
         let locator = self.connection.locator();
         // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
@@ -114,13 +119,12 @@ impl MetadataFetcher {
             locator.mark_unavailable(controller);
             return Err(Error::Other(OtherError::NotController { node: controller }));
         }
-        if is_rolled_back && locator.has_confirmed_voters_outside(&quorum) {
+        if !is_rolled_back {
+            locator.confirm(&quorum);
+        } else if locator.has_confirmed_voters_outside(&quorum) {
             // The responding node runs on an old copy of its directory, from when it was the only voter.
             locator.restart_search();
             return Err(Error::Other(OtherError::NotController { node: controller }));
-        }
-        if !is_rolled_back {
-            locator.confirm(&quorum);
         }
         locator.observe(controller, quorum);
         Ok(())

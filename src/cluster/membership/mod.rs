@@ -70,6 +70,7 @@ use crate::directory::log_manager::LogManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::ids::{IncarnationId, NodeEpoch, PartitionId};
 use crate::metadata::cache::MetadataCache;
+use crate::metadata::feed::MetadataFeed;
 use crate::metadata::state_machine::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
 use crate::partition::Partition;
 use crate::protocol::{
@@ -232,52 +233,69 @@ impl ClusterMember {
     ) {
         let executor = self.scheduler.executor();
         let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
-        // Like the fetcher and the lifecycle, this future completes only with an error that excludes the node from the
-        // cluster.
-        let publish = async {
-            let image = self.publisher.first_image().await;
-            if let Err(error) = directory.check_metadata(self.env.directory(), &image) {
-                return error;
-            }
-            drop(image);
-            let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run(Arc::clone(&self.disk)));
-            // The controller adds only an active node to the quorum.
-            if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
-                voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
-            }
-            // Keep `_publisher_task` alive, because dropping it would cancel the task.
-            pending().await
-        };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
         let feed = Arc::clone(&fetcher.feed);
-        // If this node was recovered into a new cluster, it tells the nodes of the former cluster to stop.
-        let notify_lost_nodes = async {
-            if directory.state.recovery.is_some() {
-                succession::notify_lost_nodes(&self.connection, &router, &feed).await;
-            }
-            pending().await
-        };
-        // Look for a *rival*: a second cluster with the same cluster id. If the rival takes precedence, this node's
-        // cluster is superseded.
-        let watch_rivals = async {
-            self.publisher.first_image().await;
-            Rivalry { connection: &self.connection, router: &router, feed: &feed }.run().await;
-            pending().await
-        };
         let host = Arc::clone(self.service.host());
         let _confirmation_task =
             executor.spawn(quorum_host::confirmations::run(Arc::clone(&host), Arc::clone(&self.publisher)));
         let _voter_list_task =
             executor.spawn(voter_changes::list::reconcile(Arc::clone(&self.connection), host, Arc::clone(&feed)));
-        let endless_work = race(notify_lost_nodes, Box::pin(watch_rivals));
-        let superseded = race(retirement.until_required(), endless_work);
-        // All these futures run together, until one of them returns the reason why the node must stop.
+        let superseded = self.until_superseded(&retirement, &directory, &router, &feed);
+        let publish = self.publish_metadata(&directory);
+        // These four futures run together, until one of them returns the reason why the node must stop.
         let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         if retirement.is_required() {
             retirement.retire().await;
         }
         trace::error!(self.env, error = &error, "this node cannot be part of the cluster");
         self.env.fail(error);
+    }
+
+    /// Checks the first image against the directory, and then runs the publisher. Returns only if that check fails.
+    async fn publish_metadata(&self, directory: &ClusterDirectory) -> Error {
+        let image = self.publisher.first_image().await;
+        if let Err(error) = directory.check_metadata(self.env.directory(), &image) {
+            return error;
+        }
+        drop(image);
+        let _publisher_task = self.scheduler.executor().spawn(Arc::clone(&self.publisher).run(Arc::clone(&self.disk)));
+        self.rejoin_quorum().await;
+        // Keep `_publisher_task` alive, because dropping it would cancel the task.
+        pending().await
+    }
+
+    /// Has this node added to the quorum again, if it is a voter that has lost its identity.
+    async fn rejoin_quorum(&self) {
+        // The controller adds only an active node to the quorum.
+        if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
+            voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
+        }
+    }
+
+    /// Returns once this node's cluster is superseded. Until then, deals with the nodes of other clusters.
+    async fn until_superseded(
+        &self,
+        retirement: &Retirement,
+        directory: &ClusterDirectory,
+        router: &Arc<Router>,
+        feed: &Arc<MetadataFeed>,
+    ) -> Error {
+        // If this node was recovered into a new cluster, it tells the nodes of the former cluster to stop.
+        let notify_lost_nodes = async {
+            if directory.state.recovery.is_some() {
+                succession::notify_lost_nodes(&self.connection, router, feed).await;
+            }
+            pending().await
+        };
+        // Look for a *rival*: a second cluster with the same cluster id. If the rival takes precedence, `Rivalry::run`
+        // marks this node's cluster as superseded in the router, which completes `until_required`.
+        let watch_rivals = async {
+            self.publisher.first_image().await;
+            Rivalry { connection: &self.connection, router, feed }.run().await;
+            pending().await
+        };
+        let endless_work = race(notify_lost_nodes, Box::pin(watch_rivals));
+        race(retirement.until_required(), endless_work).await
     }
 
     /// Waits for the node to fail, then stops its heartbeats and makes its replicas resign. This is a separate task,

@@ -82,7 +82,7 @@ impl MetadataPublisher {
             cache: Arc::clone(context.metadata),
             incarnation_id,
             silence: Arc::clone(loader.replicas().silence()),
-            opened: Arc::clone(loader.opened()),
+            opened: Arc::clone(loader.newly_opened()),
             loader: Mutex::new(loader),
             applied_version: AtomicU64::new(0),
             unfinished_topics: Mutex::default(),
@@ -262,7 +262,7 @@ impl MetadataPublisher {
         }
         let locator = self.connection.locator();
         let contacts = Contacts { voters: locator.voters(), addresses: locator.addresses().to_stored() };
-        if let Err(error) = loader.record_metadata_log(image, contacts) {
+        if let Err(error) = loader.prepare_directory(image, contacts) {
             report_error!(self.connection.env(), &error, "failed to apply metadata");
             return Remaining { reports: Vec::new(), next_round_in: Some(RETRY_INTERVAL) };
         }

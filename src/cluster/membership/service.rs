@@ -92,7 +92,7 @@ impl ControllerService {
             return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
         }
         #[cfg(feature = "tiering")]
-        let command = match self.check_store(command).await {
+        let command = match self.prepare_for_store(command).await {
             Ok(command) => command,
             Err(error) => return self.confirmed(Err(error)).await,
         };
@@ -107,8 +107,12 @@ impl ControllerService {
     /// Fails if the command needs an object store that this node lacks. A cluster that has just started may be an old
     /// copy, so its leaders compare their logs with the uploads in the store. A command that deletes a topic's uploads
     /// waits for those comparisons.
+    ///
+    /// Only one kind of command is rewritten: one that records a *conflict*, an object in the store that contradicts a
+    /// partition. Until the comparisons have finished, it records a conflict of the whole log instead, because the
+    /// other disks may be old copies too.
     #[cfg(feature = "tiering")]
-    async fn check_store(&self, command: Command) -> Result<Command> {
+    async fn prepare_for_store(&self, command: Command) -> Result<Command> {
         use crate::node::tier::catalog::retirement::{wait_for_leaders, widen_conflicts};
 
         let log_manager = self.host.log_manager();
@@ -161,13 +165,14 @@ impl ControllerService {
             self.record_fetch(from, start);
         }
 
-        // Wait until the entry at `start` is committed.
-        let available_start = || start.filter(|start| *start < self.feed.end());
-        let has_entries = self.feed.changed().until_true(|| available_start().is_some());
+        // Wait until the entry at `start` is committed. A request for the latest version never has entries to return,
+        // and its sender sets `max_wait` to zero.
+        let first_to_return = || start.filter(|start| *start < self.feed.end());
+        let has_entries = self.feed.changed().until_true(|| first_to_return().is_some());
         let deadline = executor.now().after(max_wait);
         executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
 
-        Ok(self.read_metadata(available_start()))
+        Ok(self.read_metadata(first_to_return()))
     }
 
     fn record_fetch(&self, from: NodeId, start: Offset) {
@@ -179,17 +184,17 @@ impl ControllerService {
         self.observer_fetched.notify();
     }
 
-    /// Builds the response to a fetch. `start` is the first entry to return, or `None` if there is nothing to return.
-    fn read_metadata(&self, start: Option<Offset>) -> FetchMetadataResponse {
+    /// Builds the response to a fetch. Without `first_to_return`, the response only describes the metadata log.
+    fn read_metadata(&self, first_to_return: Option<Offset>) -> FetchMetadataResponse {
         let mut entries = Vec::new();
-        if let Some(start) = start {
+        if let Some(start) = first_to_return {
             for entry in self.feed.read(start, MAX_RESPONSE_BYTES) {
                 entries.push(MetadataEntry { epoch: entry.epoch, payload: entry.payload });
             }
         }
         let image = self.feed.image();
         let quorum = self.connection.locator().quorum();
-        let snapshot_id = match start {
+        let snapshot_id = match first_to_return {
             // The feed has discarded the entry at `start`, or that entry is too large for a response.
             Some(start) if entries.is_empty() => self.prepare_snapshot(start),
             _ => None,

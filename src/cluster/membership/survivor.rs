@@ -37,6 +37,27 @@ pub(crate) struct Survivor {
     state: NodeState,
 }
 
+/// How this recovery relates to the latest one that `node.taffrail` records.
+#[derive(Clone, Copy)]
+enum Attempt<'a> {
+    /// The node has never been recovered.
+    First,
+    /// The node has not joined the new cluster since the recorded recovery, so this attempt repeats it.
+    Repeated(&'a Recovery),
+    /// The node has joined the cluster that the recorded recovery created, and now leaves that cluster too.
+    AfterJoining(&'a Recovery),
+}
+
+impl<'a> Attempt<'a> {
+    const fn of(state: &'a NodeState) -> Self {
+        match &state.recovery {
+            None => Self::First,
+            Some(recorded) if state.is_newly_recovered() => Self::Repeated(recorded),
+            Some(recorded) => Self::AfterJoining(recorded),
+        }
+    }
+}
+
 impl Survivor {
     /// Checks the arguments against the directory, and changes nothing.
     pub(crate) fn open(log_dir: LogDir, cluster_id: &str, survivors: &[NodeId]) -> Result<Self> {
@@ -44,17 +65,17 @@ impl Survivor {
         let not_a_member = || log_dir.error(LogDirProblem::NothingToRecover);
         let state = NodeState::read(&log_dir)?.ok_or_else(not_a_member)?;
         let meta = log_dir.read_meta_properties()?.ok_or_else(not_a_member)?;
-        let recovery = match &state.recovery {
-            // The node has not joined the new cluster since the earlier attempt, so this call repeats that recovery.
-            Some(earlier_attempt) if state.is_newly_recovered() => earlier_attempt.clone(),
-            _ => Recovery {
+        let attempt = Attempt::of(&state);
+        let recovery = match attempt {
+            Attempt::Repeated(recorded) => recorded.clone(),
+            Attempt::First | Attempt::AfterJoining(_) => Recovery {
                 former_cluster_id: meta.cluster_id.ok_or_else(not_a_member)?,
                 former_log_id: state.log_id.ok_or_else(not_a_member)?,
                 is_unfinished: true,
                 earlier_log_ids: state.recovery.as_ref().map_or_default(Recovery::superseded_log_ids),
             },
         };
-        check_cluster_id(cluster_id, &recovery, &state)?;
+        check_cluster_id(cluster_id, &recovery.former_cluster_id, attempt)?;
         let node_id = meta.node_id;
         check_survivors(survivors, node_id, &log_dir)?;
         let log_id = derive_log_id(recovery.former_log_id, cluster_id, survivors);
@@ -86,9 +107,14 @@ impl Survivor {
         names.retain(|name| match self.log_dir.read_topic_id(name) {
             Ok(Some(id)) => self.state.incomplete.contains(&PartitionId::new(id, name.partition)),
             // A starting node also takes a missing or unreadable topic id as a sign of lost files.
-            Ok(None) | Err(_) => !matches!(self.log_dir.is_partition(name), Ok(false)),
+            Ok(None) | Err(_) => self.may_be_partition(name),
         });
         Ok(names)
+    }
+
+    /// Returns `false` if the directory is known to be only named like a partition, as `.Trash-1000` is.
+    fn may_be_partition(&self, name: &TopicPartition) -> bool {
+        self.log_dir.is_partition(name).unwrap_or(true)
     }
 
     /// Returns a number that is the same for all attempts to recover this node from its former cluster.
@@ -153,19 +179,18 @@ impl Survivor {
     }
 }
 
-/// Checks that the new `cluster_id` is not one that this node has left: neither that of the cluster that it leaves in
-/// `recovery`, nor that of the cluster that it left in its previous recovery, which `state` records.
-fn check_cluster_id(cluster_id: &str, recovery: &Recovery, state: &NodeState) -> Result<()> {
-    let is_being_left = recovery.former_cluster_id == cluster_id;
-    let was_left_before = state.recovery.as_ref().is_some_and(|previous| previous.former_cluster_id == cluster_id);
-    if !is_being_left && !was_left_before {
-        return Ok(());
-    }
-    let has_joined_recovered_cluster = state.recovery.is_some() && !state.is_newly_recovered();
-    let reason = if is_being_left && has_joined_recovered_cluster {
-        format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it")
-    } else {
-        format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes")
+/// Checks that the new `cluster_id` is neither `former_id`, the id of the cluster that this node is leaving, nor the id
+/// of the cluster that it left in its previous recovery.
+fn check_cluster_id(cluster_id: &str, former_id: &str, attempt: Attempt<'_>) -> Result<()> {
+    let must_differ = || format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes");
+    let reason = match attempt {
+        // The node was recovered from cluster A into B, has joined B, and is now asked to move from B to B.
+        Attempt::AfterJoining(_) if cluster_id == former_id => {
+            format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it")
+        }
+        Attempt::AfterJoining(previous) if cluster_id == previous.former_cluster_id => must_differ(),
+        Attempt::First | Attempt::Repeated(_) if cluster_id == former_id => must_differ(),
+        _ => return Ok(()),
     };
     Err(Error::InvalidConfig { setting: "cluster_id", reason })
 }

@@ -85,7 +85,7 @@ pub(super) struct ReplicaLoader {
     /// The replicas of the partitions that were created while this node ran, until the first attempt to open each ends.
     creating: SortedSet<PartitionId>,
     /// The replicas that `opening` has opened at the first attempt, since the latest round began.
-    opened: Arc<WorkQueue>,
+    newly_opened: Arc<WorkQueue>,
     /// The running time at which each replica that waits for its directory began to wait.
     waiting_since: SortedMap<PartitionId, MonotonicTime>,
     configuring: ReplicaJobs<Result<()>>,
@@ -106,18 +106,104 @@ pub(super) struct Contacts {
 
 /// A replica that may not lead or follow yet. See the module documentation.
 struct Withheld {
-    /// `None` if the replica is offline, which means that it could not be opened or has lost its files.
-    opened: Option<Partition>,
-    /// Whether the controller has yet to record the replica's current condition.
-    needs_report: bool,
+    stage: Stage,
     /// Whether this is a replica of a new partition, whose creation was held up by a slow disk or by a lack of file
     /// descriptors or memory. It has had no records to lose, so it is reported as intact once it is open.
     is_delayed_creation: bool,
 }
 
+/// Where a withheld replica stands. It is *offline* if it could not be opened or has lost its files.
+enum Stage {
+    /// The controller has yet to record that the replica is offline.
+    OfflineUnreported,
+    OfflineReported,
+    /// The replica is open, but the controller has yet to record its condition.
+    AwaitingReport(Partition),
+    /// The replica is open, and either has been reported or needs no report.
+    Releasable(Partition),
+}
+
 impl Withheld {
     const fn offline(is_delayed_creation: bool) -> Self {
-        Self { opened: None, needs_report: true, is_delayed_creation }
+        Self { stage: Stage::OfflineUnreported, is_delayed_creation }
+    }
+
+    const fn is_open(&self) -> bool {
+        matches!(self.stage, Stage::AwaitingReport(_) | Stage::Releasable(_))
+    }
+
+    /// Takes the partition if it is open, and leaves the replica offline.
+    fn take_partition(&mut self) -> Option<Partition> {
+        match std::mem::replace(&mut self.stage, Stage::OfflineUnreported) {
+            Stage::AwaitingReport(partition) | Stage::Releasable(partition) => Some(partition),
+            Stage::OfflineUnreported | Stage::OfflineReported => None,
+        }
+    }
+
+    fn mark_reported(&mut self) {
+        self.stage = match self.take_partition() {
+            Some(partition) => Stage::Releasable(partition),
+            None => Stage::OfflineReported,
+        };
+    }
+
+    fn require_report(&mut self) {
+        self.stage = match self.take_partition() {
+            Some(partition) => Stage::AwaitingReport(partition),
+            None => Stage::OfflineUnreported,
+        };
+    }
+}
+
+/// The earlier copies of added replicas that are still on the disk.
+enum EarlierCopies {
+    Known(Vec<PartitionId>),
+    /// The removal of strays has failed, so any added replica may still have an earlier copy.
+    Unknown,
+}
+
+/// What a replica that was just opened removes from its log, in order to fetch it again.
+enum Refetch {
+    Nothing,
+    /// Finishes a discard of the whole log that was interrupted.
+    FinishDiscard,
+    /// No local record is left. The log starts at offset zero, so that it does not appear to be up to date.
+    FromZero,
+    /// Recovery leaves gaps in place of lost and corrupt segments. The log is truncated at this corrupt offset.
+    FromCorruption(Offset),
+}
+
+/// How the configuration of a topic's replicas relates to the latest image.
+#[derive(Clone, Copy)]
+enum ConfigChange {
+    NewTopic,
+    Changed,
+    /// The configuration is the same, but an earlier round may not have given it to every replica.
+    Retry,
+    Unchanged,
+}
+
+impl ConfigChange {
+    /// Returns `true` if the topic must be published again even if none of its routes has changed.
+    const fn needs_publishing(self, metadata: &TopicImage) -> bool {
+        match self {
+            Self::NewTopic | Self::Changed => true,
+            // Giving a replica its tiered storage is part of configuring it, and may succeed only on a retry.
+            // Publishing the topic starts its uploads.
+            Self::Retry => metadata.tier.is_some(),
+            Self::Unchanged => false,
+        }
+    }
+
+    /// Returns `true` if a replica must be given the configuration. `is_released` is set if it was withheld until now.
+    const fn applies_to_replica(self, is_released: bool) -> bool {
+        match self {
+            // The replicas were just opened with the current configuration.
+            Self::NewTopic => false,
+            Self::Changed | Self::Retry => true,
+            // A withheld replica may have missed a change.
+            Self::Unchanged => is_released,
+        }
     }
 }
 
@@ -136,7 +222,7 @@ impl ReplicaLoader {
             removals: SortedSet::new(),
             opening: ReplicaJobs::new(scheduler),
             creating: SortedSet::new(),
-            opened: Arc::default(),
+            newly_opened: Arc::default(),
             waiting_since: SortedMap::new(),
             configuring: ReplicaJobs::new(scheduler),
             closing: ReplicaJobs::new(scheduler),
@@ -146,39 +232,48 @@ impl ReplicaLoader {
         }
     }
 
-    /// Stores the id of the metadata log of `image` in `node.taffrail`, so that the node rejects any other metadata
-    /// log. This must succeed before the first replica is created.
+    /// Prepares the directory for `image`: removes the replicas that must not be reused, and then stores the image's
+    /// position, its nodes and `contacts` in `node.taffrail`.
     ///
-    /// Also records the image's position, its nodes and `contacts`. Once the log id is stored, a failure to record
-    /// these is not an error and is retried later, because a node with a full or broken disk must still delete topics
-    /// and learn of new leaders.
-    ///
-    /// A *recovery* moves this node to a new cluster, after the former one has lost its majority. Recording the first
-    /// image after a recovery must succeed too. That image may lack topics and reassignments that the former cluster
-    /// had, so the replicas that it does not assign to this node are first renamed, instead of being deleted as strays.
-    pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, contacts: Contacts) -> Result<()> {
+    /// The first call also stores the id of the metadata log, so that the node rejects any other metadata log. That
+    /// must succeed before the first replica is created. Only that call and the first after a recovery can fail.
+    pub(super) fn prepare_directory(&mut self, image: &MetadataImage, contacts: Contacts) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         if self.has_stale_position {
             self.unfinished_topics.extend(image.topics().map(|topic| topic.id));
         }
         if self.state.is_newly_recovered() {
-            let is_assigned = self.assigned_at_stored_position();
-            let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
-            self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
-            return self.store_position(image, contacts, self.state.earlier_copies.clone());
+            self.join_recovered_cluster(image, contacts)
+        } else if self.state.log_id.is_none() {
+            self.store_position(image, contacts, Vec::new())
+        } else {
+            self.advance_position(image, contacts);
+            Ok(())
         }
-        if self.state.log_id.is_none() {
-            return self.store_position(image, contacts, Vec::new());
-        }
+    }
+
+    /// Records the first image after a *recovery*, which moves this node to a new cluster after the former one has lost
+    /// its majority. That image may lack topics and reassignments that the former cluster had, so the replicas that it
+    /// does not assign to this node are first renamed, instead of being deleted as strays.
+    fn join_recovered_cluster(&mut self, image: &MetadataImage, contacts: Contacts) -> Result<()> {
+        let is_assigned = self.assigned_at_stored_position();
+        let is_recovered = |image: &PartitionImage| PartitionOrigin::of(image) == PartitionOrigin::Recovered;
+        self.log_manager.set_aside_unless(image, &|partition| is_recovered(partition) && is_assigned(partition))?;
+        self.store_position(image, contacts, self.state.earlier_copies.clone())
+    }
+
+    /// Starts to delete the earlier copies of added replicas, and stores the position of `image`. A failure is left for
+    /// a later round, because a node with a full or broken disk must still delete topics and learn of new leaders.
+    fn advance_position(&mut self, image: &MetadataImage, contacts: Contacts) {
         self.unfinished_topics.extend(self.state.earlier_copies.iter().map(|id| id.topic_id));
-        let Some(earlier_copies) = self.remove_earlier_copies(image) else {
-            self.has_stale_position = true;
-            return Ok(());
-        };
-        let result = self.store_position(image, contacts, earlier_copies);
-        self.has_stale_position = result.is_err();
-        self.report_if_failed("record the metadata version", result);
-        Ok(())
+        match self.remove_earlier_copies(image) {
+            EarlierCopies::Known(copies) => {
+                let result = self.store_position(image, contacts, copies);
+                self.has_stale_position = result.is_err();
+                self.report_if_failed("record the metadata version", result);
+            }
+            EarlierCopies::Unknown => self.has_stale_position = true,
+        }
     }
 
     fn store_position(&mut self, image: &MetadataImage, contacts: Contacts, copies: Vec<PartitionId>) -> Result<()> {
@@ -203,15 +298,13 @@ impl ReplicaLoader {
     pub(super) fn reports(&self) -> Vec<ReplicaReport> {
         let mut reports = Vec::new();
         for (id, replica) in &self.withheld {
-            if !replica.needs_report {
-                continue;
-            }
-            let condition = match replica.opened {
-                None => ReplicaCondition::Offline,
-                Some(_) if replica.is_delayed_creation && !self.state.incomplete.contains(id) => {
-                    ReplicaCondition::Intact
-                }
-                Some(_) => ReplicaCondition::Incomplete,
+            let has_lost_nothing = replica.is_delayed_creation && !self.state.incomplete.contains(id);
+            let condition = match replica.stage {
+                Stage::OfflineReported | Stage::Releasable(_) => continue,
+                Stage::OfflineUnreported => ReplicaCondition::Offline,
+                Stage::AwaitingReport(_) if has_lost_nothing => ReplicaCondition::Intact,
+                // This includes a replica that was offline, even if it shows no sign of lost data.
+                Stage::AwaitingReport(_) => ReplicaCondition::Incomplete,
             };
             reports.push(ReplicaReport { topic_id: id.topic_id, partition: id.index, condition });
         }
@@ -228,8 +321,8 @@ impl ReplicaLoader {
 
     /// Returns the queue of the replicas that were opened in the background. If it is not empty, the next round should
     /// start at once, without waiting for [`Self::next_round_in`].
-    pub(super) const fn opened(&self) -> &Arc<WorkQueue> {
-        &self.opened
+    pub(super) const fn newly_opened(&self) -> &Arc<WorkQueue> {
+        &self.newly_opened
     }
 
     /// Returns when to apply the same image again, or `None` if that could make no progress.
@@ -378,7 +471,7 @@ impl ReplicaLoader {
     fn close_withheld(&mut self, reason: CloseReason, select: impl Fn(&PartitionId) -> bool) {
         let selected: Vec<_> = self.withheld.keys().copied().filter(select).collect();
         for id in selected {
-            match self.withheld.remove(&id).and_then(|replica| replica.opened) {
+            match self.withheld.remove(&id).and_then(|mut replica| replica.take_partition()) {
                 Some(partition) => self.start_closing(id, partition, None, reason),
                 // The failed attempts to open the replica may have left files.
                 None => self.strays = Strays::Anywhere,
@@ -419,14 +512,14 @@ impl ReplicaLoader {
     fn acknowledge(&mut self, node_epoch: Option<NodeEpoch>, recorded: &[ReplicaReport]) {
         for report in recorded {
             if let Some(replica) = self.withheld.get_mut(&PartitionId::new(report.topic_id, report.partition)) {
-                replica.needs_report = false;
+                replica.mark_reported();
             }
         }
         // A registration clears the controller's list of offline replicas, so they must be reported again.
         if self.node_epoch != node_epoch {
             self.node_epoch = node_epoch;
             for replica in self.withheld.values_mut() {
-                replica.needs_report = true;
+                replica.require_report();
             }
         }
     }
@@ -502,7 +595,7 @@ impl ReplicaLoader {
         let is_tiered = |id: &PartitionId| image.topic_by_id(id.topic_id).is_some_and(|topic| topic.tier.is_some());
         let mut closed = SortedSet::new();
         for (id, replica) in &self.withheld {
-            if is_tiered(id) && replica.opened.is_some() {
+            if is_tiered(id) && replica.is_open() {
                 closed.insert(*id);
             }
         }
@@ -577,18 +670,19 @@ impl ReplicaLoader {
         self.report_if_failed("delete a replica", result);
     }
 
-    /// Starts to delete any earlier copies of the added replicas. Returns those that are not gone yet, or `None` if an
-    /// error has left that unknown.
-    fn remove_earlier_copies(&mut self, image: &MetadataImage) -> Option<Vec<PartitionId>> {
+    /// Starts to delete any earlier copies of the added replicas. Returns those that are not gone yet.
+    fn remove_earlier_copies(&mut self, image: &MetadataImage) -> EarlierCopies {
         let node = self.scheduler.env().node_id();
         let stored_version = self.state.applied.version;
         let is_added = |partition: &PartitionImage| partition.was_added_after(node, stored_version);
         if image.count_partitions(&is_added) == 0 && self.state.earlier_copies.is_empty() {
-            return Some(Vec::new());
+            return EarlierCopies::Known(Vec::new());
         }
         self.close_unassigned(image);
         self.finish_closing();
         self.remove_strays(image);
+        // `remove_strays` clears `strays` unless it fails.
+        let has_removal_failed = !self.strays.is_none();
         let mut remaining = Vec::new();
         for directory in self.busy_directories() {
             let Ok(name) = TopicPartition::from_directory_name(&directory) else { continue };
@@ -599,8 +693,7 @@ impl ReplicaLoader {
                 remaining.push(id);
             }
         }
-        // `remove_strays` leaves possible strays only after an error, and an earlier copy may be among them.
-        if self.strays.is_none() { Some(remaining) } else { None }
+        if has_removal_failed { EarlierCopies::Unknown } else { EarlierCopies::Known(remaining) }
     }
 
     /// Returns the replicas whose directories are not busy. Leaves the rest for a later round, by adding their topics
@@ -686,7 +779,7 @@ impl ReplicaLoader {
             }
             let image = sync::Arc::clone(image);
             let log_manager = Arc::clone(&self.log_manager);
-            let opened = Arc::clone(&self.opened);
+            let newly_opened = Arc::clone(&self.newly_opened);
             // A successful open starts the next round at once, except on a retry. A step after the open can fail too,
             // and the replica would then be opened again and again without a pause.
             let is_retry = self.withheld.contains_key(&id);
@@ -694,7 +787,7 @@ impl ReplicaLoader {
                 let metadata = image.topic_by_id(id.topic_id).ok_or(Error::Internal { reason: "unknown topic id" })?;
                 let partition = log_manager.open_partition(&PartitionToOpen { metadata, index: id.index })?;
                 if !is_retry {
-                    opened.push(id);
+                    newly_opened.push(id);
                 }
                 Ok(partition)
             });
@@ -749,7 +842,7 @@ impl ReplicaLoader {
                     continue;
                 }
                 let is_in_use = existing.is_some_and(|topic| topic.replica(index).is_ok());
-                let is_open_but_withheld = self.withheld.get(&id).is_some_and(|replica| replica.opened.is_some());
+                let is_open_but_withheld = self.withheld.get(&id).is_some_and(Withheld::is_open);
                 if !is_in_use && !is_open_but_withheld {
                     requests.push(PartitionToOpen { metadata, index });
                 }
@@ -761,13 +854,20 @@ impl ReplicaLoader {
     /// Checks a replica that was just opened for lost data, and adds it to `withheld`.
     fn withhold_opened(&mut self, request: &PartitionToOpen<'_>, opened: Partition) -> Result<()> {
         self.record_lost_tail(request, &opened)?;
-        self.truncate_for_refetch(request, &opened)?;
+        self.lower_horizon_after_loss(request, &opened)?;
+        match self.plan_refetch(request, &opened) {
+            Refetch::Nothing => {}
+            Refetch::FinishDiscard => opened.discard_log()?,
+            Refetch::FromZero => opened.truncate_fully_and_start_at(Offset::ZERO)?,
+            Refetch::FromCorruption(offset) => opened.truncate_at_corruption(offset)?,
+        }
         opened.corruption().repair_remaining_ranges();
         opened.maintenance().stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
         let is_delayed_creation = self.is_delayed_creation(request.id());
-        self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report, is_delayed_creation });
+        let stage = if needs_report { Stage::AwaitingReport(opened) } else { Stage::Releasable(opened) };
+        self.withheld.insert(request.id(), Withheld { stage, is_delayed_creation });
         Ok(())
     }
 
@@ -785,6 +885,9 @@ impl ReplicaLoader {
         // Only damage to the end of the log counts as a loss, because it can hide that records are missing. Corruption
         // elsewhere in the log is repaired in place.
         //
+        // The missing records may have been synced (the *synced tail*), or acknowledged without a sync (the *unsynced
+        // tail*).
+        //
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
         if report.may_lack_synced_tail() || (report.may_lack_unsynced_tail() && !self.state.may_have_lost_data) {
@@ -795,40 +898,45 @@ impl ReplicaLoader {
         Ok(())
     }
 
-    /// Truncates or discards the parts of a log that was just opened that must be fetched again.
-    fn truncate_for_refetch(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
-        let report = partition.recovery();
-        let is_incomplete = self.state.incomplete.contains(&request.id());
-        let can_fetch_again = self.has_other_complete_replica(request);
-        let is_replicated = request.metadata.replication_factor() > 1;
-        if partition.repair().has_lost_compacted_tail() && can_fetch_again {
-            // The other replicas may have losses that they have yet to report, so keep the log until a leader responds.
-            // It is discarded then, if that leader may have compacted away the tombstones that this replica lost.
-            // Lowering the horizon arranges that: a follower discards its log if the leader's tombstone horizon is
-            // above both its own horizon and its log end offset.
-            let intact_end = report.first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
+    /// If a compacted log has lost synced records from its end, arranges for it to be discarded later, should the
+    /// leader have compacted away tombstones among those records.
+    ///
+    /// The log is kept until a leader responds, because the other replicas may have losses that they have yet to
+    /// report. A follower discards its log if the leader's tombstone horizon is above both its own horizon and its log
+    /// end offset. Suppose that both horizons are 90, and that this log now ends at 50. Lowering its horizon to 50
+    /// makes the leader's response discard it.
+    fn lower_horizon_after_loss(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
+        if partition.repair().has_lost_compacted_tail() && self.has_other_complete_replica(request) {
+            let intact_end = partition.recovery().first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
             partition.replication().lower_tombstone_horizon(intact_end)?;
+        }
+        Ok(())
+    }
+
+    /// Decides which part of a log that was just opened must be fetched again.
+    fn plan_refetch(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Refetch {
+        if partition.corruption().is_discarding_log() {
+            return Refetch::FinishDiscard;
+        }
+        let report = partition.recovery();
+        let has_lost_all_records = report.has_lost_end() && partition.stats().bytes == 0;
+        if has_lost_all_records && request.metadata.replication_factor() > 1 {
+            return Refetch::FromZero;
+        }
+        if !self.state.incomplete.contains(&request.id()) || !self.has_other_complete_replica(request) {
+            return Refetch::Nothing;
         }
         // Do not truncate a log that has a range that the disk fails to read. The disk may recover, and the other
         // replicas may be unable to read those records too. The repair of corruption replaces the range instead, and
         // only once another replica has supplied it.
-        let has_unreadable_range = report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable);
-        if partition.corruption().is_discarding_log() {
-            partition.discard_log()?;
-        } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
-            // No record is left. Start at offset zero, so that the log does not appear to be up to date.
-            partition.truncate_fully_and_start_at(Offset::ZERO)?;
-        } else if is_incomplete && can_fetch_again && !has_unreadable_range {
-            // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
-            // the missing records from the leader.
-            if let Some(first) = report.first_corrupt_offset() {
-                partition.truncate_at_corruption(first)?;
-            } else if partition.log_state().local_log_start == partition.log_end_offset() {
-                // No local record is left, so start at offset zero, as above.
-                partition.truncate_fully_and_start_at(Offset::ZERO)?;
-            }
+        if report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable) {
+            return Refetch::Nothing;
         }
-        Ok(())
+        if let Some(offset) = report.first_corrupt_offset() {
+            return Refetch::FromCorruption(offset);
+        }
+        let is_locally_empty = partition.log_state().local_log_start == partition.log_end_offset();
+        if is_locally_empty { Refetch::FromZero } else { Refetch::Nothing }
     }
 
     /// Returns `true` if another replica has all committed records.
@@ -844,16 +952,16 @@ impl ReplicaLoader {
         image: &MetadataImage,
         metadata: &TopicImage,
         current: &Topics,
-        reconfigure: bool,
+        has_stale_config: bool,
     ) -> Option<Topic> {
         let existing = current.get(metadata.name.as_str());
-        let has_new_config = existing.is_none_or(|topic| !topic.has_config_of(metadata));
-        let mut is_changed = has_new_config;
-        // Giving a replica its tiered storage is part of configuring it, and may succeed only on a retry. Publish the
-        // topic again in that case, so that its uploads start.
-        if reconfigure && metadata.tier.is_some() {
-            is_changed = true;
-        }
+        let config_change = match existing {
+            None => ConfigChange::NewTopic,
+            Some(topic) if !topic.has_config_of(metadata) => ConfigChange::Changed,
+            Some(_) if has_stale_config => ConfigChange::Retry,
+            Some(_) => ConfigChange::Unchanged,
+        };
+        let mut has_changed_route = false;
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
@@ -861,11 +969,9 @@ impl ReplicaLoader {
             let released = released.map(|partition| self.replicas.create_replica(metadata.id, partition));
             let has_same_state = previous.is_some_and(|route| route.state == partition.state);
             if released.is_some() || !has_same_state {
-                is_changed = true;
+                has_changed_route = true;
             }
-            // The replicas of a new topic were just opened with the current configuration. A withheld replica of an
-            // existing topic may have missed a change.
-            let needs_config = existing.is_some() && (reconfigure || has_new_config || released.is_some());
+            let needs_config = config_change.applies_to_replica(released.is_some());
             let replica = match released {
                 Some(replica) => Some(replica),
                 None => previous.and_then(|route| route.replica.clone()),
@@ -879,7 +985,7 @@ impl ReplicaLoader {
             }
             routes.push(route);
         }
-        if !is_changed {
+        if !has_changed_route && !config_change.needs_publishing(metadata) {
             return None;
         }
         Some(Topic::new(metadata, routes))
@@ -917,13 +1023,9 @@ impl ReplicaLoader {
 
     /// Stops withholding a replica and returns it, provided that it is open and has no pending report.
     fn release(&mut self, id: PartitionId) -> Option<Partition> {
-        let replica = self.withheld.get_mut(&id)?;
-        if replica.needs_report {
-            return None;
-        }
-        let opened = replica.opened.take()?;
-        self.withheld.remove(&id);
-        Some(opened)
+        let replica = self.withheld.get(&id)?;
+        let Stage::Releasable(_) = replica.stage else { return None };
+        self.withheld.remove(&id)?.take_partition()
     }
 
     /// Updates `node.taffrail` so that it no longer lists the data losses that the controller has recorded.

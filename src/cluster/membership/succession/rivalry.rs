@@ -35,8 +35,21 @@ pub(in crate::cluster::membership) struct Rivalry<'a> {
 impl Rivalry<'_> {
     /// Returns once it has found that this node's cluster is superseded. Call this after the node has registered.
     pub(in crate::cluster::membership) async fn run(&self) {
+        let executor = self.connection.executor();
         loop {
-            let own = self.call_nodes().await;
+            let round_end = executor.now().after(self.connection.config().election_timeout);
+            let rivals = self.router.other_clusters().rivals().recent(executor.now());
+            let mut nodes = self.missing_nodes();
+            // Call the rivals to get their membership, and this cluster's own nodes to learn which are running.
+            if !rivals.is_empty() {
+                nodes.extend(&rivals);
+                nodes.extend(self.feed.image().nodes().map(|node| node.registration.id));
+            }
+            let joined = self.probe_nodes(&nodes).await;
+            executor.sleep(round_end.since(executor.now())).await;
+
+            // Only a rival needs this cluster's membership.
+            let own = if rivals.is_empty() { None } else { self.own_membership(joined) };
             // The router sends this membership in its answers to the calls of rivals.
             self.router.other_clusters().rivals().own_membership.clone_from(&own);
             let answers = self.router.other_clusters().rivals().take_answers();
@@ -65,22 +78,10 @@ impl Rivalry<'_> {
         report_error!(self.connection.env(), &invalid_setting("cluster_id", reason), "refusing another cluster");
     }
 
-    /// Runs one round. Returns this cluster's membership if there is a rival.
-    async fn call_nodes(&self) -> Option<Membership> {
-        let executor = self.connection.executor();
-        let round_end = executor.now().after(self.connection.config().election_timeout);
-        let rivals = self.router.other_clusters().rivals().recent(executor.now());
-        let mut nodes = self.missing_nodes();
-        // Call the rivals to get their membership, and this cluster's own nodes to learn which are running.
-        if !rivals.is_empty() {
-            nodes.extend(&rivals);
-            nodes.extend(self.feed.image().nodes().map(|node| node.registration.id));
-        }
-        let joined = self.find_joined(&nodes).await;
-        executor.sleep(round_end.since(executor.now())).await;
-        if rivals.is_empty() {
-            return None;
-        }
+    /// Returns this cluster's membership, given the `joined` nodes that have just responded. Returns `None` if this
+    /// node does not know the id of its metadata log, or if no member has responded. Without a running member,
+    /// [`must_yield`] could not recognize two separate deployments.
+    fn own_membership(&self, joined: Vec<NodeId>) -> Option<Membership> {
         let members = self.members(&self.feed.image());
         let running: SortedSet<_> = joined.into_iter().filter(|node| members.contains(node)).collect();
         let log_id = self.connection.locator().log_id()?;
@@ -105,8 +106,11 @@ impl Rivalry<'_> {
         nodes
     }
 
-    /// Returns those of `nodes` that respond within an election timeout, and have joined this cluster.
-    async fn find_joined(&self, nodes: &SortedSet<NodeId>) -> Vec<NodeId> {
+    /// Calls `nodes`, and returns those that respond within an election timeout and have joined this cluster.
+    ///
+    /// A rival rejects the call. The router then records that node as a recent rival, and keeps any membership with
+    /// which it answers. [`Self::run`] reads both from the router.
+    async fn probe_nodes(&self, nodes: &SortedSet<NodeId>) -> Vec<NodeId> {
         let request = FindControllerRequest::default();
         let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
         for &node in nodes {
