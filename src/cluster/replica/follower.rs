@@ -67,8 +67,9 @@ pub(super) struct Follower {
     queued: Option<QueuedChange>,
     /// `None` while a worker changes the log.
     writer: Option<Box<FollowerWriter>>,
-    /// Set while the follower backs off. The partition stays out of the fetch session until this time.
-    retry_at: Option<MonotonicTime>,
+    /// The partition stays out of the fetch session until this time. The follower pauses to back off after an error or
+    /// a response without progress, and to wait for a restart point. The end of that download ends the pause early.
+    paused_until: Option<MonotonicTime>,
     backoff: Backoff,
     /// Supplies the delays instead of `backoff` while the leader has yet to learn of its own election.
     election_backoff: Backoff,
@@ -80,7 +81,9 @@ pub(super) struct Follower {
 /// What the latest fetch has told the leader.
 #[derive(Clone, Copy, Debug)]
 struct Report {
-    position: FetchPosition,
+    /// The log's own position at that time. The replication protocol derives the position that is sent from it, and
+    /// may send a different one. [`Self::is_current`] compares this one with the log.
+    log_position: FetchPosition,
     intact_offset: Offset,
     /// Whether the follower has asked the leader not to wait for it, because its writes fail or its disk is slow.
     stays_out_of_isr: bool,
@@ -90,7 +93,7 @@ struct Report {
 
 impl Report {
     fn is_current(&self, log: &ReplicatedLog, offsets: &LogState) -> bool {
-        self.position == view(offsets).fetch_position()
+        self.log_position == view(offsets).fetch_position()
             && self.intact_offset == log.intact_offset()
             && self.stays_out_of_isr == log.writes.stays_out_of_isr()
             && self.tier_fault == announced_fault(&log.partition)
@@ -135,7 +138,7 @@ impl Follower {
             recheck_pins_at: None,
             deletion: None,
             queued: None,
-            retry_at: None,
+            paused_until: None,
             backoff: Backoff::between(MIN_BACKOFF, MAX_BACKOFF),
             election_backoff: Backoff::after_election(),
             has_logged_error: false,
@@ -168,7 +171,7 @@ impl Follower {
 
     /// Returns `true` if [`Self::poll`] must be called even though the partition does not change.
     pub(super) const fn has_deadline(&self) -> bool {
-        self.retry_at.is_some() || self.recheck_pins_at.is_some()
+        self.paused_until.is_some() || self.recheck_pins_at.is_some()
     }
 
     /// Returns `true` while a change to the log is queued or running.
@@ -178,8 +181,8 @@ impl Follower {
 
     /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
     pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
-        if self.retry_at.is_some_and(|time| time <= now) {
-            self.retry_at = None;
+        if self.paused_until.is_some_and(|time| time <= now) {
+            self.paused_until = None;
         }
         if self.recheck_pins_at.is_some_and(|time| time <= now) {
             self.recheck_pins_at = None;
@@ -194,10 +197,10 @@ impl Follower {
         }
         let is_reported = self.reported.is_some_and(|report| report.is_current(log, &offsets));
         let needs_fetcher = !is_reported || self.can_advance_log_start(&offsets);
-        if needs_fetcher && self.retry_at.is_none() {
+        if needs_fetcher && self.paused_until.is_none() {
             self.fetcher.push(log.id);
         }
-        self.retry_at.or(self.recheck_pins_at)
+        self.paused_until.or(self.recheck_pins_at)
     }
 
     /// Updates the state on which [`Self::is_stalled`] is based.
@@ -222,7 +225,7 @@ impl Follower {
     ) -> FetchPlan {
         self.resume_after_download();
         // A different fetcher is asking if the partition has moved to another leader's node.
-        if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
+        if self.paused_until.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return FetchPlan::Forget;
         }
         self.reported = None;
@@ -250,7 +253,7 @@ impl Follower {
         }
         let tier_fault = announced_fault(&log.partition);
         self.reported =
-            Some(Report { position: view(&offsets).fetch_position(), intact_offset, stays_out_of_isr, tier_fault });
+            Some(Report { log_position: view(&offsets).fetch_position(), intact_offset, stays_out_of_isr, tier_fault });
         FetchPlan::Fetch(PartitionFetch {
             leader_epoch: self.epoch,
             position,
@@ -263,12 +266,18 @@ impl Follower {
         })
     }
 
+    /// Pauses fetching for up to [`MAX_RESTART_PAUSE`], while a restart point is downloaded.
+    fn pause_for_download(&mut self, id: PartitionId, now: MonotonicTime) {
+        self.backoff.set_next_delay(MAX_RESTART_PAUSE);
+        self.back_off(id, now);
+    }
+
     /// Ends the pause in fetching once the restart point has arrived.
     fn resume_after_download(&mut self) {
         let Some(writer) = &mut self.writer else { return };
         let has_finished = writer.tier.poll_download();
         if has_finished {
-            self.retry_at = None;
+            self.paused_until = None;
         }
     }
 
@@ -280,7 +289,7 @@ impl Follower {
     /// Calls `submit` if the log start offset can advance. The job must call [`Self::end_deletion`].
     pub(super) fn start_deletion(&mut self, log: &ReplicatedLog, submit: impl FnOnce() -> Job<()>) {
         // These cheap checks avoid reading the partition's offsets.
-        let may_be_due = self.retry_at.is_none() && self.target_log_start > Offset::ZERO;
+        let may_be_due = self.paused_until.is_none() && self.target_log_start > Offset::ZERO;
         if may_be_due && self.can_advance_log_start(&log.partition.log_state()) {
             self.deletion = Some(submit());
         }
@@ -386,10 +395,7 @@ impl Follower {
                 self.on_progress(log, bytes);
             }
             Ok(NextFetch::AfterBackoff) => self.back_off(write.log.id, now),
-            Ok(NextFetch::AfterDownload) => {
-                self.backoff.set_next_delay(MAX_RESTART_PAUSE);
-                self.back_off(log.id, now);
-            }
+            Ok(NextFetch::AfterDownload) => self.pause_for_download(log.id, now),
             Err(error) => self.on_local_error(log, bytes, &error, now),
         }
         write.before
@@ -435,7 +441,7 @@ impl Follower {
 
     /// Takes the partition out of the fetch session for a while.
     fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
-        self.retry_at = Some(now.after(self.backoff.next_delay()));
+        self.paused_until = Some(now.after(self.backoff.next_delay()));
         self.reported = None;
         self.fetcher.push(id);
     }

@@ -13,6 +13,9 @@
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
 //! - To *restart* is to empty the log and continue at another offset. A follower of a tiered partition can restart at
 //!   the end of the uploaded records, with a *restart point* that it downloads from the object store.
+//! - In a restart, the *matching end* is the offset below which this log is not known to differ from the partition's.
+//!   A restart drops the records below it too, but the leader or the object store has those. Only the records from the
+//!   matching end on can be lost, so only their removal is checked.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -310,7 +313,8 @@ impl FollowerWriter {
         }
     }
 
-    /// Continues with an empty log at the leader's log start offset, unless records from `matching_end` on must stay.
+    /// Continues with an empty log at the leader's log start offset. Keeps the log instead if it has committed records
+    /// from `matching_end` on, whose loss has not been accepted.
     fn reset_to_log_start(
         &mut self,
         log: &mut DetachedLog,
@@ -382,7 +386,9 @@ fn truncate(partition: &Partition, offset: Offset) -> Result<()> {
     if removes_all_epochs || ranks_below(partition.replication().caught_up_epoch(&offsets, offset), rank) {
         keep_caught_up_epoch(partition, offset)?;
     }
-    // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
+    // The records between `log_start` and `local_log_start` are only in the object store. A truncation among them
+    // leaves an empty log, whose log start offset must not pass them. Suppose that the two offsets are 0 and 500, and
+    // that `offset` is 300. An empty log at 300 would no longer include the uploaded 0..300, so truncate to 0.
     let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
     partition.truncate_whole_batches(offset, TruncateMode::Force)?;
     Ok(())

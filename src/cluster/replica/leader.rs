@@ -17,6 +17,8 @@
 //! - A replica's *intact offset* is the offset below which it has synced all records. It is zero while the log is
 //!   corrupt, or is being scrubbed for a reassignment.
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
+//! - The *fully replicated offset* is the offset below which the replicas have synced all records, so that compaction
+//!   may remove the tombstones there. [`Presence`] says which followers count.
 //!
 //! # Catching up
 //!
@@ -99,27 +101,6 @@ pub(super) struct LeaderReplica {
     pub(super) successors: Vec<NodeId>,
     pub(super) tail: TailCache,
     pending_commit: Option<PendingCommit>,
-}
-
-/// How far compaction waits for a follower.
-///
-/// Compaction keeps tombstones and transaction markers until every replica has synced them. An internal topic gains a
-/// marker with each transaction, and is small enough to copy again, so it stops waiting for a follower that is away.
-/// That takes two steps, because a follower discards its log only when it receives a new, higher horizon that lies
-/// beyond the end of that log.
-///
-/// Suppose that the horizon is 40, that a follower stops at offset 50, and that the other replicas have synced up to
-/// 90. The follower becomes `Absent`, so compaction may raise the horizon to 90. Once it has, the follower is
-/// `GivenUp`, and compaction may remove the markers below 90. When the follower returns, it receives the horizon 90 and
-/// discards its log. It is `Present` from its first fetch, so the horizon stands still while it copies the log.
-enum Presence {
-    /// Limits both the tombstone horizon and the fully replicated offset.
-    Present,
-    /// A follower of an internal topic that is not electable, and has stopped fetching. It no longer limits the
-    /// tombstone horizon, but its tombstones are still kept.
-    Absent,
-    /// An absent follower that has yet to receive the current tombstone horizon. It limits neither offset.
-    GivenUp,
 }
 
 /// The oldest record that is not committed.
@@ -387,13 +368,17 @@ impl LeaderReplica {
         let is_lost = |follower: &RemoteReplica| follower.followed_at().is_none_or(|followed_at| followed_at < time);
         let lost = self.electable_followers().filter(|(_, follower)| is_lost(follower));
         let mut lost: Vec<_> = lost.map(|(node, _)| node).collect();
-        if lost.len() < self.electable_followers().count() {
-            // Commits may continue without a replica that was only proposed for the ISR.
-            lost.retain(|node| self.candidates.contains(node));
+        let are_all_lost = lost.len() == self.electable_followers().count();
+        if are_all_lost {
+            // This leader may be the one that is cut off, and the controller may have accepted any proposed ISR.
+            return lost;
         }
+        // Commits may continue without a replica that was only proposed for the ISR.
+        lost.retain(|node| self.candidates.contains(node));
         lost
     }
 
+    /// A follower that is both a candidate and a proposed member appears twice.
     fn electable_followers(&self) -> impl Iterator<Item = (NodeId, &RemoteReplica)> {
         let electable = self.candidates.iter().chain(&self.proposed_members);
         electable.filter_map(|node| Some((*node, self.followers.get(node)?)))
@@ -525,21 +510,21 @@ impl LeaderReplica {
     fn update_fully_replicated_offset(&mut self, partition: &Partition, high_watermark: Offset, now: MonotonicTime) {
         // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
         // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
-        let mut offset = high_watermark.min(partition.synced_offset());
-        let mut horizon_limit = offset;
+        let mut fully_replicated = high_watermark.min(partition.synced_offset());
+        let mut horizon_limit = fully_replicated;
         for (&node, follower) in &self.followers {
             match self.presence(node, follower, partition, now) {
                 Presence::Present => {
                     horizon_limit = horizon_limit.min(follower.intact_offset);
-                    offset = offset.min(follower.intact_offset);
+                    fully_replicated = fully_replicated.min(follower.intact_offset);
                 }
-                Presence::Absent => offset = offset.min(follower.intact_offset),
+                Presence::Absent => fully_replicated = fully_replicated.min(follower.intact_offset),
                 Presence::GivenUp => {}
             }
         }
-        self.fully_replicated_offset = offset;
+        self.fully_replicated_offset = fully_replicated;
         partition.replication().set_horizon_limit(horizon_limit);
-        partition.replication().set_fully_replicated_offset(offset);
+        partition.replication().set_fully_replicated_offset(fully_replicated);
     }
 
     fn presence(&self, node: NodeId, follower: &RemoteReplica, partition: &Partition, now: MonotonicTime) -> Presence {
@@ -754,6 +739,30 @@ impl LeaderReplica {
             tier: LeaderTier::of(partition, offsets),
         }
     }
+}
+
+/// How far compaction waits for a follower.
+///
+/// Compaction keeps tombstones and transaction markers until every replica has synced them. An internal topic gains a
+/// marker with each transaction, and is small enough to copy again, so it stops waiting for a follower that is away.
+///
+/// The leader gives compaction two offsets: a *horizon limit*, up to which it may raise the tombstone horizon, and the
+/// fully replicated offset, below which it may remove tombstones. A follower that is away first stops holding back the
+/// horizon limit. Only once the horizon has risen does it stop holding back the fully replicated offset. The order
+/// matters, because a follower discards its log only when it receives a new, higher horizon beyond the end of that log.
+///
+/// Suppose that the horizon is 40, that a follower stops at offset 50, and that the other replicas have synced up to
+/// 90. The follower becomes `Absent`, so compaction may raise the horizon to 90. Once it has, the follower is
+/// `GivenUp`, and compaction may remove the markers below 90. When the follower returns, it receives the horizon 90 and
+/// discards its log. It is `Present` from its first fetch, so the horizon stands still while it copies the log.
+enum Presence {
+    /// Holds back both the horizon limit and the fully replicated offset.
+    Present,
+    /// A follower of an internal topic that is not electable, and has stopped fetching. It holds back only the fully
+    /// replicated offset, so its tombstones are still kept.
+    Absent,
+    /// An absent follower that has yet to receive the current tombstone horizon. It holds back neither offset.
+    GivenUp,
 }
 
 /// Returns `true` if a replica has caught up in `epoch` or a later one. `latest` is the latest epoch in which it has

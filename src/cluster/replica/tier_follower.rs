@@ -7,13 +7,18 @@
 //!
 //! - The *tiered offset* is the offset below which the records are uploaded to the object store's bucket. The
 //!   *manifest* is the object that lists them.
-//! - To *evict* records is to remove them from the disk, because the bucket has them.
+//! - To *evict* records is to remove them from the disk, because the bucket has them. The *evictable end* is the
+//!   offset below which the leader permits that.
 //! - To *restart from the tier* is to empty the log, and continue at the end of the manifest. For that, the follower
 //!   downloads a *restart point*: the manifest, and the producer state at its end.
 //!
 //! Suppose that a partition starts at offset 0, that its tiered offset is 800, and that the leader has evicted the
 //! records below 500. A follower whose log ends at 300 must restart, and continues at 800. A follower whose log ends at
 //! 600 copies from the leader as usual.
+//!
+//! Now suppose that a follower has 700..900 on its disk, and that its log differs from the leader's from offset 650 on.
+//! Truncating its local records cannot reach that offset, so the follower is *reset*: it continues with an empty log at
+//! offset 0. Its next fetch shows that it lacks evicted records, and it restarts from the tier.
 //!
 //! The leader has two start offsets. `LeaderTier::log_start` (0 above) includes the evicted records. The
 //! `log_start_offset` of its response (500 above) is that of the first record on its disk.
@@ -63,6 +68,7 @@ pub(super) enum TierStep {
     Wait,
     /// Continues with an empty log at the leader's log start offset.
     ResetToLogStart {
+        /// The offset from which this log may differ from the leader's (650 in the module's example).
         matching_end: Offset,
     },
     /// Continues at the end of the uploaded records, because the leader has evicted some that this log lacks.
@@ -84,20 +90,21 @@ impl TierFollower {
         self.matching_leader = leader;
     }
 
-    /// Adopts the offset below which the leader permits evictions, and its report of a missing or invalid object. Both
-    /// describe the bucket, so they hold whether or not the two logs match.
+    /// Adopts the leader's evictable end, and its report of a missing or invalid object. Both describe the bucket, so
+    /// they hold whether or not the two logs match.
     pub(super) fn follow_bucket_state(&mut self, partition: &Partition, leader: LeaderTier) {
-        partition.tiered_log().follow_confirmed_end(leader.id, leader.evictable_end);
+        partition.tiered_log().follow_evictable_end(leader.id, leader.evictable_end);
         receive_fault(partition, self.leader_fault, leader.fault);
         self.leader_fault = leader.fault;
     }
 
     /// Advances the tiered offset towards the leader's, as far as the local high watermark allows. This is a separate
-    /// step, because the high watermark and the tier id can both arrive after the leader's response.
+    /// step, because the high watermark and the tier id can both arrive after the leader's response. Also adopts
+    /// the evictable end again, which the partition ignores until it has the leader's tier id.
     pub(super) fn follow_tiered_offset(&self, partition: &Partition, offsets: &LogState) {
         let Some(leader) = self.matching_leader else { return };
         let Some(current) = partition.tiered_offset() else { return };
-        partition.tiered_log().follow_confirmed_end(leader.id, leader.evictable_end);
+        partition.tiered_log().follow_evictable_end(leader.id, leader.evictable_end);
         if current < leader.tiered_offset.min(offsets.high_watermark) {
             partition.tiered_log().follow_tiered_offset(leader.id, leader.tiered_offset);
         }
@@ -115,11 +122,14 @@ impl TierFollower {
         match action {
             FollowerAction::Restart { .. } if endangers_last_copy(&log.partition, leader, summary) => TierStep::Wait,
             // The partition has records below `offset`. An ordinary restart would move the log start offset past them,
-            // and so delete them if this replica were elected.
+            // and so delete them if this replica were elected. An offset beyond the leader's log is invalid, and is
+            // left for `ApplyAction` to reject.
             FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
-                // The tier only fills a gap between this log and the leader's local one. A divergent log is emptied
-                // first, and the next fetch shows whether that leaves a gap.
+                // The protocol restarts below the end of this log only to remove records that the leader lacks.
                 let has_diverged = offset < log.partition.log_end_offset();
+                // The tier only fills a gap between this log and the leader's local one. A divergent log is emptied
+                // first, and the next fetch shows whether that leaves a gap. There is no gap either if the leader has
+                // evicted nothing, although a protocol that the application supplies may still ask for a restart.
                 if has_diverged || !has_evicted(leader, summary) {
                     TierStep::ResetToLogStart { matching_end: offset }
                 } else {

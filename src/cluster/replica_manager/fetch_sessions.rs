@@ -1,7 +1,7 @@
 //! The leader's side of the followers' fetch sessions (KIP-227). A session remembers the follower's partitions, so that
 //! requests and responses contain only those that changed.
 //!
-//! A fetch is served in three steps:
+//! A fetch is served in four steps:
 //!
 //! 1. The follower's fetch position for each partition in the request is passed to the local replica.
 //! 2. The fetch waits until a replica has something to send. That replica adds its partition id to the `changed` queue
@@ -9,6 +9,9 @@
 //!    position to report ends the wait with a separate *interrupt* request.
 //! 3. The queued partitions are read, from memory or by the workers. A partition may be postponed if a reassignment
 //!    throttles it, or if it is catching up and the response has reached its [`CatchUpLimit`].
+//! 4. Once there is something to send, the response waits briefly for the reads that are expected to be fast. The other
+//!    reads outlive the fetch: the session keeps them, and their results go into a later response. A kept read is
+//!    cancelled if the follower changes that partition's position, and dropped if no fetch arrives for a few seconds.
 //!
 //! A follower is *catching up* on a partition if it lacks committed records, and no commit waits for it.
 //!
@@ -126,7 +129,8 @@ impl FetchSessions {
             session.catch_up_limit.lock().renew(self.executor.now().since(time));
         }
         self.wait_for_responses(&session, &request, &mut reads, &mut responses).await?;
-        // The partitions that have missed this response come first in the next, so that none can starve.
+        // The partitions that have missed this response come first in the next, so that none can starve. Queueing them
+        // also starts their reads again, in case the kept reads are dropped before the next fetch.
         session.link.changed.prepend(reads.keys());
         *session.reads.lock() = reads.keep(&self.executor);
         let records = responses.iter().filter_map(|(_, response)| Some(response.as_ref().ok()?.records.len()));
@@ -293,6 +297,7 @@ impl FetchSessions {
         let changed = session.link.changed.take_all();
         responses.reserve(changed.len());
         for id in changed {
+            // The partition already has a read, possibly from an earlier fetch, which `collect_reads` will answer with.
             if reads.contains(id) {
                 continue;
             }

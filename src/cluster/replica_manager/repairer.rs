@@ -106,15 +106,15 @@ impl Evidence {
     fn conclude(self, partition: &Partition, base: Offset, wanted: &WantedRange) -> Search {
         // The object store may have the range. Try it before a last resort, or the report of a loss.
         if partition.dir().awaits_download() {
-            return Search::NotFound;
+            return Search::RetryLater;
         }
         if let Some(patch) = self.last_resort {
-            return if self.awaits_trusted { Search::NotFound } else { Search::Found(patch) };
+            return if self.awaits_trusted { Search::RetryLater } else { Search::Found(patch) };
         }
-        let Loss::UpTo(lost_end) = self.loss else { return Search::NotFound };
+        let Loss::UpTo(lost_end) = self.loss else { return Search::RetryLater };
         // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
         if !wanted.is_still_wanted(partition) {
-            return Search::NotFound;
+            return Search::RetryLater;
         }
         report_loss(partition, base, wanted.offsets.start..lost_end)
     }
@@ -125,8 +125,10 @@ enum Search {
     Found(Patch),
     /// The range is lost on all replicas up to this offset, and the operator has acknowledged the loss.
     Discard(Offset),
-    /// The range cannot be restored in this round.
-    NotFound,
+    /// The log is compacted, and another replica is complete and intact. The whole log must be fetched again.
+    CopyWholeLog,
+    /// The range cannot be restored in this round, because no replica has supplied it or a better source may appear.
+    RetryLater,
 }
 
 impl Repairer {
@@ -166,13 +168,13 @@ impl Repairer {
             return previous;
         }
         let segments = partition.corruption().corrupt_segments();
-        // A replay rebuilds the partition state that was derived from corrupt data. It is needed after a segment is
-        // repaired, and is the only remaining step if no segment is corrupt.
-        let mut should_replay = segments.is_empty();
+        // The sequence numbers of deleted batches are fetched after a segment is repaired, and if no segment is
+        // corrupt. The second case includes a healthy replica, which comes here after each start.
+        let mut needs_sequences = segments.is_empty();
         for base in segments {
             let stalled_at = previous.remove(&base);
             match self.repair_segment(replica, base, stalled_at).await {
-                Ok(SegmentOutcome::Intact) => should_replay = true,
+                Ok(SegmentOutcome::Intact) => needs_sequences = true,
                 Ok(SegmentOutcome::StalledAt(wanted)) => {
                     stalled.insert(base, wanted);
                 }
@@ -181,11 +183,12 @@ impl Repairer {
                 }
             }
         }
-        if should_replay {
-            if let Err(error) = self.fetch_producers(replica).await {
+        if needs_sequences {
+            if let Err(error) = self.fetch_deleted_sequences(replica).await {
                 trace::debug!(partition, error = &error, "failed to ask for the deleted batches, retrying");
                 self.queues.repairs.push(replica.id());
             }
+            // A replay rebuilds the partition state that was derived from corrupt data. A healthy replica has none.
             if partition.corruption().needs_repair() {
                 let replica = Arc::clone(replica);
                 self.executor.run_blocking(move || replica.health().replay_after_repair()).await;
@@ -198,7 +201,7 @@ impl Repairer {
 
     /// Fetches the sequence numbers of deleted batches from each active replica that is *trusted*, which means that it
     /// has all committed records.
-    async fn fetch_producers(&mut self, replica: &ClusterReplica) -> Result<()> {
+    async fn fetch_deleted_sequences(&mut self, replica: &ClusterReplica) -> Result<()> {
         let Some(Assignment { state, active_nodes, .. }) = replica.roles().assignment() else { return Ok(()) };
         let PartitionId { topic_id, index } = replica.id();
         let log_start_offset = replica.partition().log_state().local_log_start;
@@ -237,9 +240,13 @@ impl Repairer {
         if let Some(wanted) = stalled_at
             && wanted.is_still_wanted(&partition)
         {
-            let search = self.search(replica, base, &wanted).await;
-            if matches!(search, Search::NotFound) {
-                return Ok(SegmentOutcome::StalledAt(wanted));
+            match self.search(replica, base, &wanted).await {
+                Search::Found(_) | Search::Discard(_) => {}
+                Search::CopyWholeLog => {
+                    replica.health().copy_log_again();
+                    return Ok(SegmentOutcome::StalledAt(wanted));
+                }
+                Search::RetryLater => return Ok(SegmentOutcome::StalledAt(wanted)),
             }
         }
         let started = self.executor.run_blocking(move || SegmentRepair::start(&partition, base)).await?;
@@ -272,11 +279,11 @@ impl Repairer {
                         };
                         repair = self.executor.run_blocking(discard).await?;
                     }
-                    Search::NotFound => {
-                        // This removes the unfinished copy.
-                        self.executor.run_blocking(move || drop(repair)).await;
-                        return Ok(SegmentOutcome::StalledAt(wanted));
+                    Search::CopyWholeLog => {
+                        replica.health().copy_log_again();
+                        return Ok(abandon(&self.executor, repair, wanted).await);
                     }
+                    Search::RetryLater => return Ok(abandon(&self.executor, repair, wanted).await),
                 },
                 RepairStep::Complete => break,
             }
@@ -303,13 +310,13 @@ impl Repairer {
     ///
     /// For a compacted log, the result depends on the source that has the range:
     ///
-    /// - If the source is *intact* (needs no repair itself) and *trusted* (has all committed records), the local
-    ///   replica starts to fetch the whole log again, and the result is `NotFound`.
-    /// - Otherwise, if the source is intact and the partition has no leader, the result is `NotFound` for now.
+    /// - If the source is *intact* (needs no repair itself) and *trusted* (has all committed records), the result is
+    ///   `CopyWholeLog`.
+    /// - Otherwise, if the source is intact and the partition has no leader, the result is `RetryLater` for now.
     /// - A patch from any other source is a last resort. It is used only if every replica that has all committed
     ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
-        let Some(assignment) = working_assignment(replica) else { return Search::NotFound };
+        let Some(assignment) = working_assignment(replica) else { return Search::RetryLater };
         let mut sources = assignment.state.replicas;
         // Ask the members of the ISR first.
         sources.sort_by_key(|node| !assignment.state.isr.contains(node));
@@ -336,12 +343,9 @@ impl Repairer {
             let state = replica.roles().assignment().map_or_default(|latest| latest.state);
             match answer {
                 Answer::Has { patch, .. } if !is_compacted => return Search::Found(patch),
-                Answer::Has { is_intact: true, .. } if state.is_trusted(node) => {
-                    replica.health().copy_log_again();
-                    return Search::NotFound;
-                }
+                Answer::Has { is_intact: true, .. } if state.is_trusted(node) => return Search::CopyWholeLog,
                 // Wait for a leader election, which may show that this source has all committed records.
-                Answer::Has { is_intact: true, .. } if state.leader.is_none() => return Search::NotFound,
+                Answer::Has { is_intact: true, .. } if state.leader.is_none() => return Search::RetryLater,
                 Answer::Has { patch, .. } => evidence.last_resort = evidence.last_resort.or(Some(patch)),
                 Answer::LacksUpTo(end) => {
                     if let Loss::UpTo(previous) = evidence.loss {
@@ -425,6 +429,12 @@ impl Repairer {
     }
 }
 
+/// Removes the unfinished copy of a segment whose repair has stopped at `wanted`.
+async fn abandon(executor: &Arc<Executor>, repair: SegmentRepair, wanted: WantedRange) -> SegmentOutcome {
+    executor.run_blocking(move || drop(repair)).await;
+    SegmentOutcome::StalledAt(wanted)
+}
+
 /// Returns `None` if the replica has failed or does not know the other replicas yet, so that its repair has to wait.
 fn working_assignment(replica: &ClusterReplica) -> Option<Assignment> {
     if replica.health().has_failed() { None } else { replica.roles().assignment() }
@@ -442,7 +452,7 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
              corruption"
         );
     }
-    if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
+    if partition.corruption().is_loss_acknowledged(base) { Search::Discard(end) } else { Search::RetryLater }
 }
 
 /// Acknowledges the loss that `error` describes, on behalf of a replica that has delegated it. Does nothing if this

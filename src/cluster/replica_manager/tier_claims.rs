@@ -4,8 +4,9 @@
 //! lists those records. The replica has no role until it has taken these steps:
 //!
 //! 1. It *claims* the manifest, so that no earlier leader can extend it.
-//! 2. It *adopts* the uploaded records, by making its log continue them.
-//! 3. It tells the controller where the loss begins.
+//! 2. If its log lacks uploaded records, it will drop its local ones. It first verifies their uploaded copies.
+//! 3. It *adopts* the uploaded records, by making its log continue them.
+//! 4. It tells the controller where the loss begins.
 
 use std::sync::Arc;
 
@@ -89,13 +90,16 @@ impl TierClaims {
         let prefix = PartitionPrefix { tier: claim.tier, partition: replica.partition().name().partition };
         let point = restart::fence_and_load(&gate, replica.partition(), prefix, claim.leader_epoch).await;
         let offsets = replica.partition().log_state();
+        // The offset at which the log and the manifest first differ, or else the end of the shorter one.
         let matching_end = offsets.matching_end(&point.manifest);
         if matching_end < point.manifest.end {
-            // The replica is about to drop its local records in favour of the uploaded ones, so verify those first. A
-            // missing or invalid object (a *fault*) does not stop the election: the replica then saves its local
-            // records as files.
+            // Suppose that the disk has 20..80, and that the manifest has the same records and ends at 100. The replica
+            // is about to drop 20..80, so verify the uploaded copies of that range. `verify` checks the range
+            // `verified_end..matching_end`, and advances `verified_end` as it goes.
             *verified_end = offsets.local_log_start.max(*verified_end);
             match gate.remote.verifier.verify(prefix, &point.manifest, verified_end, matching_end).await {
+                // A missing or invalid object (a *fault*) does not stop the election. The bucket has reported it to the
+                // partition, so `TierClaim::adopt` saves all local records as `.kept` files before it drops them.
                 Err(error) if is_fault(&error) => {}
                 result => result?,
             }

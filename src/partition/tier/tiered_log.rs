@@ -48,7 +48,7 @@ impl<'a> TieredLog<'a> {
     }
 
     /// Sets the offset below which a follower's leader permits evictions. Does not block.
-    pub(crate) fn follow_confirmed_end(&self, tier: TierId, offset: Offset) {
+    pub(crate) fn follow_evictable_end(&self, tier: TierId, offset: Offset) {
         self.update_tier(tier, |state| state.confirmed_end = offset);
     }
 

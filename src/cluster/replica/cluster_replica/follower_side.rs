@@ -1,4 +1,8 @@
 //! [`FollowerSide`], which passes fetch responses to a replica's [`Follower`] state, and runs the jobs that write them.
+//!
+//! After a change, the replica must be *polled*, which lets the follower report its new position and set its timers.
+//! `ReplicaCore::poll` does that on this thread, and `ReplicaCore::wake` leaves it to the replica's task. A change to
+//! the partition normally wakes that task. Code that leads to a `poll` anyway suppresses this wake-up.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -59,9 +63,9 @@ impl FollowerSide<'_> {
     ) -> Option<Job<()>> {
         let mut state = self.core.state.lock();
         let (follower, log) = state.follower()?;
-        let own_changes = self.core.own_changes();
+        let suppressed = self.core.suppress_task_wakeups();
         let needs_worker = follower.on_response(log, fetch, response, now);
-        drop(own_changes);
+        drop(suppressed);
         let Some(NeedsWorker) = needs_worker else {
             self.core.poll(state, now);
             return None;
@@ -98,9 +102,9 @@ impl FollowerSide<'_> {
             self.core.wake();
             return;
         };
-        let own_changes = self.core.own_changes();
+        let suppressed = self.core.suppress_task_wakeups();
         let result = write.run();
-        drop(own_changes);
+        drop(suppressed);
 
         let mut state = self.core.state.lock();
         let now = self.core.executor.running_time();

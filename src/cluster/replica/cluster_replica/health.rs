@@ -27,6 +27,17 @@ pub(crate) struct ReplicaHealth<'a> {
     pub(super) core: &'a ReplicaCore,
 }
 
+/// What a failed replica does with its log after reopening it.
+#[derive(Clone, Copy)]
+enum LogAction {
+    Keep,
+    TruncateAt(Offset),
+    Discard,
+    /// The log should be discarded, but there is no leader to fetch it from. It is kept and reported as incomplete,
+    /// and the request to discard it is dropped.
+    KeepWithoutLeader,
+}
+
 impl ReplicaHealth<'_> {
     pub(crate) fn has_failed(self) -> bool {
         matches!(self.core.state.lock().role, Role::Failed)
@@ -56,14 +67,14 @@ impl ReplicaHealth<'_> {
             return Err(cause.clone());
         }
         let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
-        let should_discard = state.should_discard;
+        let is_discard_requested = state.should_discard;
         drop(state);
         // Wait for the jobs that began before the failure.
         drop(self.core.write_gate.write());
         // One of those jobs may have failed for a reason other than a lack of file descriptors or memory. The replica
-        // may then have lost records.
+        // may then have lost records, so forget the log end offset with which it could show that it is intact.
         if self.core.partition.poison_cause().is_some_and(|cause| !cause.is_shortage()) {
-            self.core.state.lock().interrupted_at = None;
+            self.core.state.lock().log_end_at_shortage = None;
         }
         if let Err(error) = self.core.partition.recover() {
             if error.is_not_found() {
@@ -74,19 +85,16 @@ impl ReplicaHealth<'_> {
             return Err(error);
         }
         let report = self.core.partition.recovery();
-        let interrupted_at = self.core.state.lock().interrupted_at.take();
-        // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
-        // removed tombstones from it.
-        let should_discard = should_discard || self.core.partition.repair().has_lost_compacted_tail();
-        let is_discarding = self.core.partition.corruption().is_discarding_log();
-        let kept_end = if should_discard || is_discarding { None } else { Some(self.core.partition.log_end_offset()) };
-        let corrupt_offset = report.first_corrupt_offset();
-        // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
-        // only copy of the records after the corrupt batch.
-        if (should_discard && has_leader) || is_discarding {
-            self.core.partition.discard_log()?;
-        } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
-            self.core.partition.truncate_at_corruption(corrupt_offset)?;
+        let log_end_at_shortage = self.core.state.lock().log_end_at_shortage.take();
+        let action = self.choose_log_action(&report, is_discard_requested, has_leader);
+        let reopened_end = match action {
+            LogAction::Keep | LogAction::TruncateAt(_) => Some(self.core.partition.log_end_offset()),
+            LogAction::Discard | LogAction::KeepWithoutLeader => None,
+        };
+        match action {
+            LogAction::Keep | LogAction::KeepWithoutLeader => {}
+            LogAction::TruncateAt(offset) => self.core.partition.truncate_at_corruption(offset)?,
+            LogAction::Discard => self.core.partition.discard_log()?,
         }
         self.core.partition.corruption().repair_remaining_ranges();
         let mut state = self.core.state.lock();
@@ -94,7 +102,26 @@ impl ReplicaHealth<'_> {
         state.assignment = None;
         state.should_discard = false;
         self.core.wake();
-        Ok(condition_after_recovery(&report, interrupted_at, kept_end))
+        Ok(condition_after_recovery(&report, log_end_at_shortage, reopened_end))
+    }
+
+    /// Starts a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
+    /// only copy of the records that it would remove.
+    fn choose_log_action(self, report: &RecoveryReport, is_discard_requested: bool, has_leader: bool) -> LogAction {
+        // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
+        // removed tombstones from it.
+        let should_discard = is_discard_requested || self.core.partition.repair().has_lost_compacted_tail();
+        let was_discard_interrupted = self.core.partition.corruption().is_discarding_log();
+        if was_discard_interrupted {
+            return LogAction::Discard;
+        }
+        if should_discard {
+            return if has_leader { LogAction::Discard } else { LogAction::KeepWithoutLeader };
+        }
+        match report.first_corrupt_offset() {
+            Some(offset) if has_leader => LogAction::TruncateAt(offset),
+            _ => LogAction::Keep,
+        }
     }
 
     /// Tests whether the write that failed would succeed now. Blocks on the disk.
@@ -159,15 +186,15 @@ impl ReplicaHealth<'_> {
 
 /// Returns `Intact` if the reopened replica is known to have lost nothing, and otherwise `Incomplete`.
 ///
-/// `interrupted_at` is the log end offset at the failure, and is set only if a lack of file descriptors or memory was
-/// the sole cause. `kept_end` is the log end offset now, or `None` if the log has to be discarded.
+/// `log_end_at_shortage` is the log end offset at the failure, and is set only if a lack of file descriptors or memory
+/// was the sole cause. `reopened_end` is the log end offset after reopening, or `None` if the log should be discarded.
 fn condition_after_recovery(
     report: &RecoveryReport,
-    interrupted_at: Option<Offset>,
-    kept_end: Option<Offset>,
+    log_end_at_shortage: Option<Offset>,
+    reopened_end: Option<Offset>,
 ) -> ReplicaCondition {
     let shows_loss = !report.is_intact() || report.may_lack_synced_tail();
-    match (interrupted_at, kept_end) {
+    match (log_end_at_shortage, reopened_end) {
         (Some(before), Some(after)) if before <= after && !shows_loss => ReplicaCondition::Intact,
         _ => ReplicaCondition::Incomplete,
     }

@@ -118,9 +118,9 @@ impl<'a> LeaderSide<'a> {
         append: impl FnOnce() -> Result<(AppendInfo<'a>, Option<Vec<u8>>)>,
     ) -> Result<AppendInfo<'a>> {
         // This thread polls the replica below, so the append need not wake the replica's task to do that.
-        let own_changes = self.core.own_changes();
+        let suppressed = self.core.suppress_task_wakeups();
         let mut result = append();
-        drop(own_changes);
+        drop(suppressed);
 
         let mut state = self.core.state.lock();
         let now = self.core.executor.running_time();

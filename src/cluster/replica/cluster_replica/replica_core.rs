@@ -38,7 +38,7 @@ const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// The address of the replica whose partition this thread is changing, and that it will poll afterwards, or 0. See
-    /// [`OwnChanges`].
+    /// [`SuppressedWakeups`].
     static CHANGING: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -126,8 +126,8 @@ impl ReplicaCore {
     }
 
     /// Keeps this thread's changes to the partition from waking the replica's task, until the guard is dropped.
-    pub(super) fn own_changes(&self) -> OwnChanges {
-        OwnChanges { previous: CHANGING.replace(self.address()) }
+    pub(super) fn suppress_task_wakeups(&self) -> SuppressedWakeups {
+        SuppressedWakeups { previous: CHANGING.replace(self.address()) }
     }
 
     /// Makes the replica's task poll it.
@@ -162,7 +162,7 @@ impl ReplicaCore {
     fn poll_role(&self, state: &mut ReplicaState, now: MonotonicTime) -> Option<MonotonicTime> {
         match &mut state.role {
             Role::Leader(leader) => {
-                let _own_changes = self.own_changes();
+                let _suppressed = self.suppress_task_wakeups();
                 leader.retry_catch_up(&mut state.log, &self.io.writes, now);
                 let cache_expiry = leader.tail.expire(now);
                 let deadline = leader.poll(&mut state.log, &self.controller.isr_changes, now);
@@ -218,7 +218,7 @@ impl ReplicaCore {
             // can show that nothing was lost.
             let has_all_committed = state.assignment.as_ref().is_some_and(|own| own.state.is_trusted(own.node_id));
             let is_only_interrupted = has_all_committed && cause.is_shortage();
-            state.interrupted_at = is_only_interrupted.then(|| self.partition.log_end_offset());
+            state.log_end_at_shortage = is_only_interrupted.then(|| self.partition.log_end_offset());
             self.controller.failures.push(self.id);
             self.wake();
         }
@@ -249,11 +249,11 @@ impl ReplicaCore {
 
 /// While this guard exists, this thread's changes to a partition do not wake the task of its replica. The thread must
 /// poll the replica afterwards.
-pub(super) struct OwnChanges {
+pub(super) struct SuppressedWakeups {
     previous: usize,
 }
 
-impl Drop for OwnChanges {
+impl Drop for SuppressedWakeups {
     fn drop(&mut self) {
         CHANGING.set(self.previous);
     }

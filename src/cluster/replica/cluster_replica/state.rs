@@ -45,7 +45,7 @@ pub(super) struct ReplicaState {
     /// The log end offset at which the replica failed. Set only if it had all committed records then (it was in the ISR
     /// or the ELR), and only while a lack of file descriptors or memory is the sole cause. Recovery can then show that
     /// nothing was lost.
-    pub(super) interrupted_at: Option<Offset>,
+    pub(super) log_end_at_shortage: Option<Offset>,
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
     /// Set after an unclean election in a tiered partition, while the elected replica stays inactive until its log
@@ -93,7 +93,7 @@ impl ReplicaState {
             has_given_up_leadership: false,
             is_replaying: false,
             should_discard: false,
-            interrupted_at: None,
+            log_end_at_shortage: None,
             reported_unwritable_in: None,
             tier_claim: None,
         }
