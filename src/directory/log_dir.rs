@@ -371,19 +371,22 @@ impl LogDir {
                 continue;
             }
             let path = self.path(&entry.name);
-            let is_in_use = entry.is_directory && self.is_in_use(&name)?;
+            let is_occupied_directory = entry.is_directory && self.is_occupied(&name)?;
             if name.topic == topic {
-                if is_in_use || !entry.is_directory {
+                let is_reusable = entry.is_directory && !is_occupied_directory;
+                if !is_reusable {
                     return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
                 }
                 continue;
             }
-            // The names differ only in case, like `Orders-0` and `orders-0`. If the directory belongs to an existing
-            // topic, the controller rejects the new name. Otherwise, `insert` fails if the file system ignores case.
-            if !is_in_use {
-                let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
-                DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
+            // The names differ only in case, like `Orders-0` and `orders-0`.
+            if is_occupied_directory {
+                // If the directory belongs to an existing topic, the controller rejects the new name.
+                continue;
             }
+            // `insert` fails if the file system ignores case.
+            let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
+            DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
         }
         Ok(())
     }
@@ -395,15 +398,26 @@ impl LogDir {
         !may_be_link && matches!(file_exists(&*self.storage, &path), Ok(false))
     }
 
-    /// Returns whether a partition directory has a segment, a topic id, or more than an interrupted creation leaves.
-    fn is_in_use(&self, name: &TopicPartition) -> Result<bool> {
+    /// Returns `true` if a new partition must not reuse this directory. That is so if the directory has a segment, a
+    /// topic id or a lock file, or more than an interrupted creation leaves.
+    ///
+    /// This method and the next two answer different questions, so several can be true of one directory:
+    ///
+    /// | The partition's own files | `is_occupied` | `has_nothing_to_keep` | `is_unfinished_partition` |
+    /// |---|---|---|---|
+    /// | none | no | yes | yes |
+    /// | only an empty segment | yes | yes | yes |
+    /// | only a valid `partition.metadata` | yes | no | yes |
+    /// | a segment with records | yes | no | no |
+    fn is_occupied(&self, name: &TopicPartition) -> Result<bool> {
         let entries = list(&*self.storage, &self.path(&name.to_string()))?;
-        let is_partition = entries.iter().any(|entry| is_own_file(entry) && is_partition_file(&entry.name));
-        Ok(is_partition || !self.is_unfinished_partition(name)?)
+        let has_partition_file = entries.iter().any(|entry| is_own_file(entry) && is_partition_file(&entry.name));
+        Ok(has_partition_file || !self.is_unfinished_partition(name)?)
     }
 
-    /// Returns `true` if a partition directory has only empty files, temporary files and indexes.
-    pub(crate) fn is_unused_partition(&self, name: &TopicPartition) -> Result<bool> {
+    /// Returns `true` if a partition directory has nothing worth setting aside: only empty files, temporary files and
+    /// indexes.
+    pub(crate) fn has_nothing_to_keep(&self, name: &TopicPartition) -> Result<bool> {
         self.has_only_files(name, &[".tmp", ".index", ".timeindex"])
     }
 
@@ -415,12 +429,12 @@ impl LogDir {
 
     /// Returns `true` if each of a partition's own files is empty or has one of the `suffixes`.
     fn has_only_files(&self, name: &TopicPartition, suffixes: &[&str]) -> Result<bool> {
-        let is_unused = |entry: &DirEntry| {
+        let is_allowed = |entry: &DirEntry| {
             !is_own_file(entry) || entry.len == 0 || suffixes.iter().any(|suffix| entry.name.ends_with(suffix))
         };
         let path = self.path(&name.to_string());
         let entries = self.storage.list(&path).map_err(|error| Error::io("list", &path, error))?;
-        Ok(entries.iter().all(is_unused))
+        Ok(entries.iter().all(is_allowed))
     }
 
     /// Reads the topic id from a partition's `partition.metadata`, if there is a valid one.

@@ -1,8 +1,11 @@
 //! Creates, opens, reconfigures and deletes local partitions to match the cluster metadata.
 //!
 //! Every operation is idempotent, so the next call resumes after a crash or an error at any point. *Publishing* a topic
-//! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
-//! In a cluster, the `ReplicaLoader` decides what to publish.
+//! adds it to [`LocalTopics`], where clients find it.
+//!
+//! A standalone log has every partition of every topic. It calls [`LogManager::apply_image`], which publishes a topic
+//! only when all its partitions are open. A node of a cluster has only the replicas that are assigned to it. There, the
+//! `ReplicaLoader` decides what to open and publish, and calls the individual steps itself.
 //!
 //! A *stray* is a partition directory that this node should no longer have, and is normally deleted. To *set aside* a
 //! directory is to keep its files instead, by moving them to a directory with Kafka's suffix `-stray`.
@@ -341,9 +344,9 @@ impl LogManager {
         Ok(())
     }
 
-    /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
-    /// are unreachable. `applied` is an earlier image that had no failures. Topics that have not changed since then are
-    /// not examined.
+    /// In a standalone log, opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and
+    /// adds those that fail or are unreachable. `applied` is an earlier image that had no failures. Topics that have
+    /// not changed since then are not examined.
     ///
     /// The caller must have closed the deleted topics.
     pub(crate) fn apply_image(&self, image: &MetadataImage, applied: &MetadataImage, failures: &mut TopicErrors) {
@@ -436,7 +439,7 @@ impl LogManager {
 
     fn remove_next(&self) -> ControlFlow<()> {
         let Some((directory, result)) = self.removals.remove_next(&self.log_dir) else { return ControlFlow::Break(()) };
-        // In a standalone log, the last step of the deletion tries again after an error, and reports it.
+        // A standalone log ignores the error here. It later calls `remove_topic`, which tries again and returns it.
         if let Err(error) = result
             && self.env.cluster().is_some()
         {
@@ -465,7 +468,8 @@ impl LogManager {
         self.removals.topics().keys().copied().collect()
     }
 
-    /// Durably removes the directories of a closed topic that is not among the [`Self::removals_in_progress`].
+    /// In a standalone log, durably removes what is left of a deleted topic's directories. The topic must be closed,
+    /// and not among the [`Self::removals_in_progress`].
     pub(crate) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
         let indexes: Vec<u32> = (0..partitions).collect();
         let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
@@ -477,10 +481,13 @@ impl LogManager {
         self.checkpoints.save()
     }
 
-    /// Starts to remove the strays among `entries`: the partition directories that satisfy `is_stray`, and the
-    /// `*-delete` directories of earlier removals. Adds their names to `removals`. Skips the partitions that are open,
-    /// and the directories whose names are in `busy`. A directory that was copied in from another log is set aside
+    /// In a cluster, starts to remove the strays among `entries`: the partition directories that satisfy `is_stray`,
+    /// and the `*-delete` directories of earlier removals. A directory that was copied in from another log is set aside
     /// instead.
+    ///
+    /// Skips the open partitions, and the directories in `busy`, which are being opened, closed or removed in the
+    /// background. Adds the names of the directories that it queues to `queued_names`, so that the caller can treat
+    /// them as busy until they leave the queue.
     ///
     /// Also syncs the log directory, which makes the removals that have already finished durable. After an error,
     /// continues with the other directories, and returns the first error.
@@ -491,7 +498,7 @@ impl LogManager {
         image: &MetadataImage,
         entries: &[DirEntry],
         busy: &SortedSet<String>,
-        removals: &mut SortedSet<String>,
+        queued_names: &mut SortedSet<String>,
         is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
     ) -> Result<()> {
         let topics = self.topics.snapshot();
@@ -522,14 +529,14 @@ impl LogManager {
         // the deletion.
         keep_first_error(&mut result, self.checkpoints.save());
         keep_first_error(&mut result, self.log_dir.sync());
-        removals.extend(strays.iter().map(|(name, _)| name.clone()));
+        queued_names.extend(strays.iter().map(|(name, _)| name.clone()));
         self.start_removals(strays);
         result
     }
 
-    /// Sets aside every partition directory, unless `image` lists the partition and `is_kept` accepts it. No partition
-    /// may be open. Directories without a topic id are left to [`Self::remove_strays`], which never deletes their
-    /// records.
+    /// In a cluster, sets aside every partition directory, unless `image` lists the partition and `is_kept` accepts it.
+    /// No partition may be open. Directories without a topic id are left to [`Self::remove_strays`], which never
+    /// deletes their records.
     pub(crate) fn set_aside_unless(
         &self,
         image: &MetadataImage,
@@ -647,7 +654,7 @@ impl LogManager {
 
     /// Returns whether this log has used the directory for a replica, and the directory still has data.
     fn was_replica(&self, name: &TopicPartition) -> Result<bool> {
-        Ok(self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name)?)
+        Ok(self.checkpoints.contains(name) && !self.log_dir.has_nothing_to_keep(name)?)
     }
 
     /// Sets a directory without a topic id aside if it held a replica, so that a later replica of the same name does
@@ -698,9 +705,9 @@ impl LogManager {
         !is_known_id && !was_deleted_long_ago
     }
 
-    /// Returns `true` if a replica that is about to be opened may have lost data. This applies only to a replica that
-    /// has a checkpoint, and so existed before. Such a replica is suspect if its topic id is missing or unreadable, or
-    /// if one of its syncs failed.
+    /// In a cluster, returns `true` if a replica that is about to be opened may have lost data. This applies only to a
+    /// replica that has a checkpoint, and so existed before. Such a replica is suspect if its topic id is missing or
+    /// unreadable, or if one of its syncs failed.
     pub(crate) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
         let name = request.name();
         if !self.checkpoints.contains(&name) {
@@ -715,8 +722,8 @@ impl LogManager {
         file_exists(&*self.log_dir.storage, &sync_failed_file).unwrap_or(true)
     }
 
-    /// Makes the replicas that were just opened or created durable, and returns the results in order. New replicas are
-    /// checkpointed, so that [`Self::is_suspect`] notices if they disappear.
+    /// In a cluster, makes the replicas that were just opened or created durable, and returns the results in order. New
+    /// replicas are checkpointed, so that [`Self::is_suspect`] notices if they disappear.
     pub(crate) fn persist_replicas(&self, mut results: Vec<Result<Partition>>) -> Vec<Result<Partition>> {
         if results.is_empty() {
             return results;
@@ -840,7 +847,7 @@ impl LogManager {
         Ok(())
     }
 
-    /// Opens or creates the partitions that are in the metadata but not open yet.
+    /// In a standalone log, opens or creates the partitions that are in the metadata but not open yet.
     fn open_missing_partitions(
         &self,
         image: &MetadataImage,
@@ -977,8 +984,8 @@ impl PartitionToOpen<'_> {
     }
 }
 
-/// Applies configuration changes, and returns the new and changed topics. A topic that failed keeps its previous
-/// version, if it has one.
+/// In a standalone log, applies configuration changes, and returns the new and changed topics. A topic that failed
+/// keeps its previous version, if it has one.
 fn update_topics(
     manager: &LogManager,
     topics: &[&Arc<TopicImage>],

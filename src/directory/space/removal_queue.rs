@@ -36,7 +36,7 @@ struct State {
     /// Whether a thread or task is calling [`RemovalQueue::remove_next`] until the queue is empty.
     has_thread: bool,
     /// Whether a `*-delete` directory may have been created since [`RemovalQueue::take_has_renamed`] was last called.
-    has_renamed: bool,
+    may_have_renamed: bool,
 }
 
 #[derive(Clone)]
@@ -50,6 +50,26 @@ impl Removal {
     fn belongs_to(&self, topic: &str) -> bool {
         // Some file systems ignore case.
         matches!(self, Self::Partition(_, name) if name.topic.eq_ignore_ascii_case(topic))
+    }
+
+    /// Frees the name `directory` as quickly as possible, by moving a partition's files to a `*-delete` directory.
+    fn rename_or_remove(&self, directory: &str, log_dir: &LogDir) -> Result<()> {
+        if let Self::Partition(id, name) = self {
+            let renamed = log_dir.rename_for_removal(name, *id);
+            if renamed.is_ok() {
+                return Ok(());
+            }
+        }
+        // Renaming needs disk space, and fails across file systems. The files are then removed in place.
+        self.remove_in_place(directory, log_dir, &|| false)
+    }
+
+    /// Removes the files of `directory`. If `should_pause` returns `true`, stops early and still returns `Ok`.
+    fn remove_in_place(&self, directory: &str, log_dir: &LogDir, should_pause: &dyn Fn() -> bool) -> Result<()> {
+        match self {
+            Self::Partition(id, name) => log_dir.remove_obsolete_partition(name, *id, should_pause),
+            Self::Renamed => log_dir.remove_renamed(directory, should_pause),
+        }
     }
 }
 
@@ -80,13 +100,14 @@ impl RemovalQueue {
         }
     }
 
-    /// Returns `true` if a removal that has left the queue since the last call may have renamed its directory.
+    /// Returns `true` if a removal that has left the queue since the last call may have renamed its directory. The
+    /// new `*-delete` directory is not queued, so the caller must list the log directory to find and queue it.
     pub(crate) fn take_has_renamed(&self) -> bool {
-        std::mem::take(&mut self.state.lock().has_renamed)
+        std::mem::take(&mut self.state.lock().may_have_renamed)
     }
 
-    /// Works on one directory, and returns its name and the result, or `None` if there is none. After an error, the
-    /// directory leaves the queue.
+    /// Works on one directory, and returns its name and the result, or `None` if there is none. The directory then
+    /// leaves the queue, even after an error, unless it has to make way for a directory whose name is needed.
     pub(crate) fn remove_next(&self, log_dir: &LogDir) -> Option<(String, Result<()>)> {
         let mut state = self.state.lock();
         let next = state
@@ -110,7 +131,7 @@ impl RemovalQueue {
                 .iter()
                 .find(|(name, removal)| removal.belongs_to(topic) && !state.in_progress.contains(*name));
             let Some(directory) = next.map(|(name, _)| name.clone()) else { break };
-            // After an error, the last step of the deletion tries again, and reports it.
+            // After an error, `LogManager::remove_topic` tries again, and returns the error.
             let _ = self.remove(state, &directory, log_dir);
         }
         self.wait_for_topic(topic);
@@ -125,21 +146,25 @@ impl RemovalQueue {
 
         // A directory whose name is needed goes first. The paused removal stays in the queue, and continues later.
         let should_pause = || !is_needed && !self.state.lock().needed_names.is_empty();
-        let remove = || match &removal {
-            // Renaming needs disk space, and fails across file systems. The files are then removed in place.
-            Removal::Partition(id, name) if is_needed && log_dir.rename_for_removal(name, *id).is_ok() => Ok(()),
-            Removal::Partition(id, name) => log_dir.remove_obsolete_partition(name, *id, &should_pause),
-            Removal::Renamed => log_dir.remove_renamed(directory, &should_pause),
+        let remove = || {
+            if is_needed {
+                removal.rename_or_remove(directory, log_dir)
+            } else {
+                removal.remove_in_place(directory, log_dir, &should_pause)
+            }
         };
         let result = catch_unwind(AssertUnwindSafe(remove)).unwrap_or_else(|panic| {
             self.clear();
             resume_unwind(panic)
         });
-        let is_paused = should_pause();
+        // The result does not tell whether the removal stopped early, so assume that it did if another name is needed.
+        // A removal that has in fact finished or failed then merely runs once more.
+        let may_be_unfinished = should_pause();
         let mut state = self.state.lock();
         state.in_progress.remove(directory);
-        state.has_renamed |= is_needed;
-        if !is_paused {
+        // Even a rename that has failed can leave some of the files in a `*-delete` directory.
+        state.may_have_renamed |= is_needed;
+        if !may_be_unfinished {
             state.removals.remove(directory);
             state.needed_names.remove(directory);
             self.shortened.notify_all();

@@ -82,10 +82,24 @@ struct Candidate {
 /// The partitions that a pass has rolled, each with its dirty bytes before the pass.
 type RolledPartitions = SortedMap<TopicPartition, u64>;
 
+/// The occasion for a pass.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Trigger {
-    Maintenance,
+    /// Maintenance, if no append has lacked space since the previous one.
+    RoutineMaintenance,
+    /// The first maintenance after an append has lacked space.
+    MaintenanceAfterFailedAppend,
+    /// An append has just lacked space, and runs the pass itself.
     FailedAppend,
+}
+
+impl Trigger {
+    const fn scope(self) -> Scope {
+        match self {
+            Self::RoutineMaintenance | Self::FailedAppend => Scope::Worthwhile,
+            Self::MaintenanceAfterFailedAppend => Scope::All,
+        }
+    }
 }
 
 /// Selects the partitions of a pass.
@@ -149,15 +163,11 @@ impl SpaceReclaimer {
     pub(crate) fn maintain(&self, now: ClockReading) -> u64 {
         let _guard = self.pass_lock.lock();
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
-        let (scope, min_dirty_bytes) = match (has_failed_append, self.quota()) {
-            (false, _) => (Scope::Worthwhile, self.min_dirty_bytes(Trigger::Maintenance)),
-            (true, None) => (Scope::All, self.min_dirty_bytes(Trigger::FailedAppend)),
-            // Under a quota, any amount of space is worth a pass.
-            (true, Some(_)) => (Scope::All, Some(1)),
-        };
+        let trigger =
+            if has_failed_append { Trigger::MaintenanceAfterFailedAppend } else { Trigger::RoutineMaintenance };
         // There is no threshold if the log has enough space.
-        let Some(min_dirty_bytes) = min_dirty_bytes else { return 0 };
-        let rolled = self.run_pass(now, scope, min_dirty_bytes);
+        let Some(min_dirty_bytes) = self.min_dirty_bytes(trigger) else { return 0 };
+        let rolled = self.run_pass(now, trigger.scope(), min_dirty_bytes);
         self.excess_after_compaction(now, &rolled)
     }
 
@@ -187,16 +197,20 @@ impl SpaceReclaimer {
 
     /// Returns the dirty bytes that start a pass, or `None` if there is enough space.
     fn min_dirty_bytes(&self, trigger: Trigger) -> Option<u64> {
-        let has_failed_append = trigger == Trigger::FailedAppend;
+        if trigger == Trigger::MaintenanceAfterFailedAppend && self.quota().is_some() {
+            // Under a quota, any amount of space is worth this pass.
+            return Some(1);
+        }
+        let lacked_space = matches!(trigger, Trigger::FailedAppend | Trigger::MaintenanceAfterFailedAppend);
         let mut limits = Vec::new();
         let is_reserve_in_use = !self.reserve.is_complete();
-        if has_failed_append || is_reserve_in_use {
+        if lacked_space || is_reserve_in_use {
             limits.push(MIN_DIRTY_BYTES);
         }
         if let Some(usage) = self.quota() {
             let max_bytes = usage.quota().max_bytes;
             let is_three_quarters_full = !usage.has_room_for(max_bytes / 4);
-            if has_failed_append || is_three_quarters_full {
+            if lacked_space || is_three_quarters_full {
                 limits.push(max_bytes / 16);
             }
             let excess = usage.excess_bytes();
@@ -207,10 +221,12 @@ impl SpaceReclaimer {
         limits.into_iter().min()
     }
 
-    /// Returns the dirty bytes that the next pass is expected to compact.
+    /// Returns the bytes that compaction is expected to process soon. They are of two kinds:
     ///
-    /// `rolled` holds the partitions that the last pass has rolled. Their segments count even if they cannot be
-    /// compacted yet, for example because of an open transaction, since they probably can be by the next pass.
+    /// - *Cleanable* bytes can be compacted now. They count only if the total is enough to start the next pass.
+    /// - *Waiting* bytes are in `rolled`, the partitions that the last pass has rolled, but cannot be compacted yet,
+    ///   for example because of an open transaction. They always count, because they are the unfinished work of a pass
+    ///   that has already run, and can probably be compacted by the next maintenance.
     fn pending_bytes(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
         let mut cleanable_bytes = 0;
         let mut waiting_bytes = 0;
@@ -229,7 +245,7 @@ impl SpaceReclaimer {
             }
         }
         let total_bytes = cleanable_bytes + waiting_bytes;
-        let will_pass_run = self.min_dirty_bytes(Trigger::Maintenance).is_some_and(|min| total_bytes >= min);
+        let will_pass_run = self.min_dirty_bytes(Trigger::RoutineMaintenance).is_some_and(|min| total_bytes >= min);
         if will_pass_run { total_bytes } else { waiting_bytes }
     }
 
@@ -355,8 +371,9 @@ impl DiskFullHandler for SpaceReclaimer {
         if fits_quota() {
             return true;
         }
-        if let Some(min_dirty_bytes) = self.min_dirty_bytes(Trigger::FailedAppend) {
-            self.run_pass(self.env.now(), Scope::Worthwhile, min_dirty_bytes);
+        let trigger = Trigger::FailedAppend;
+        if let Some(min_dirty_bytes) = self.min_dirty_bytes(trigger) {
+            self.run_pass(self.env.now(), trigger.scope(), min_dirty_bytes);
         }
         fits_quota() || self.freed_bytes.load(Ordering::Relaxed) > freed_before
     }
