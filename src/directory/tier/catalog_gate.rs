@@ -10,6 +10,9 @@
 //! - No *conflict* of the whole log is known. A conflict is an object which shows that the log may be an old or second
 //!   copy.
 //! - The store has passed the *probe*, a test that it honours the conditions of conditional writes.
+//!
+//! [`CatalogGate::authorize`] checks the first two conditions, and [`CatalogGate::wait_until_writable`] checks the
+//! other three. A leader calls both before it claims a manifest.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -72,7 +75,7 @@ pub(crate) enum LeaderProgress {
     Compared,
 }
 
-/// Whether this node may write a partition's objects.
+/// Whether the catalog permits this node to write a partition's objects.
 pub(crate) enum Authorization {
     Granted {
         owner_epoch: u64,
@@ -105,8 +108,8 @@ impl CatalogGate {
         }
     }
 
-    /// Makes one attempt to find out whether this node may write under `prefix`. May reuse a read of the catalog that
-    /// is up to `max_age` old.
+    /// Makes one attempt to find out whether the catalog permits writes under `prefix`. May reuse a read of the catalog
+    /// that is up to `max_age` old. Before its first write, the caller must also call [`Self::wait_until_writable`].
     ///
     /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later owner epoch, or
     /// the store ignores the conditions of writes.
@@ -130,7 +133,8 @@ impl CatalogGate {
         self.authorize(prefix, Duration::ZERO).await
     }
 
-    /// Waits until the log has been compared with the bucket since this node started. Fails if it may be an old copy.
+    /// Waits until the log has been compared with the bucket since this node started. Fails if the log may be an
+    /// old copy, or the store fails the probe.
     pub(crate) async fn wait_until_writable(&self) -> Result<()> {
         // Wake the task that compares the log with the bucket.
         self.startup.progress.fire();
@@ -159,6 +163,9 @@ impl CatalogGate {
     }
 
     /// Fails unless the bucket is still this log's, and the catalog still lists a partition that was authorized before.
+    ///
+    /// Also succeeds in two cases in which the partition's absence is no sign of an outdated catalog. Either this
+    /// node's metadata does not record yet that the catalog exists, or the catalog lists the topic's tier as deleted.
     pub(crate) async fn check_listed(&self, prefix: PartitionPrefix, max_age: Duration) -> Result<()> {
         self.remote.check_no_conflict()?;
         let Some(catalog) = self.published_catalog(max_age).await? else { return Ok(()) };
@@ -274,25 +281,27 @@ impl CatalogGate {
     /// that it had never written the catalog.
     async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         self.check_may_write()?;
-        let catalog = self.catalog(max_age).await?;
+        let catalog = self.cached_catalog(max_age).await?;
         let is_published = self.metadata.image().bucket().is_some_and(|identity| identity.is_published);
         if is_published { Ok(catalog) } else { Ok(None) }
     }
 
-    /// Returns the checked catalog, or `None` if it was never written.
-    pub(crate) async fn catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
+    /// Returns the checked catalog, or `None` if it was never written. Shares the result of [`Self::load_and_probe`]
+    /// among callers, for up to `max_age`.
+    pub(crate) async fn cached_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
         let executor = self.remote.executor();
-        let mut read = self.reads.get(executor, max_age, self.read()).await;
+        let mut read = self.reads.get(executor, max_age, self.read_for_cache()).await;
         // A read that began before the latest call to `invalidate` may lack this node's own update.
         while read.invalidations != self.invalidations.load(Ordering::Acquire) {
-            read = self.reads.get(executor, Duration::ZERO, self.read()).await;
+            read = self.reads.get(executor, Duration::ZERO, self.read_for_cache()).await;
         }
         read.result
     }
 
-    async fn read(&self) -> CatalogRead {
+    /// Notes the number of invalidations, and then calls [`Self::load_and_probe`].
+    async fn read_for_cache(&self) -> CatalogRead {
         let invalidations = self.invalidations.load(Ordering::Acquire);
-        CatalogRead { invalidations, result: self.check_bucket().await }
+        CatalogRead { invalidations, result: self.load_and_probe().await }
     }
 
     /// Reads the catalog, and fails if it contradicts `image`. Returns `None` if the catalog was never written.
@@ -319,7 +328,8 @@ impl CatalogGate {
         }
     }
 
-    async fn check_bucket(&self) -> Result<Option<Arc<Catalog>>> {
+    /// [Loads](Self::load) the catalog for the current metadata, and probes the store if the startup barrier is open.
+    async fn load_and_probe(&self) -> Result<Option<Arc<Catalog>>> {
         let image = self.metadata.image();
         if image.bucket().is_none() {
             return Ok(None);

@@ -305,7 +305,7 @@ impl UploadManager {
         let remote = &self.gate.remote;
         let executor = remote.executor();
         if self.gate.metadata.image().may_write_to_bucket() {
-            let read = self.gate.catalog(Duration::ZERO);
+            let read = self.gate.cached_catalog(Duration::ZERO);
             let outcome = executor.timeout_at(executor.now().after(POLL_INTERVAL), read).await;
             if let Some(Err(error)) = outcome {
                 return vec![error];

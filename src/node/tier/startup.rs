@@ -62,7 +62,7 @@ async fn wait_for_comparisons(controller: &ControllerLink, remaining_time: &mut 
     }
     let catalog = loop {
         gate.remote.check_no_conflict()?;
-        let Some(catalog) = gate.catalog(MAX_AGE).await? else { return Ok(()) };
+        let Some(catalog) = gate.cached_catalog(MAX_AGE).await? else { return Ok(()) };
         let started = executor.now();
         let outcome = executor.timeout_at(started.after(QUERY_TIMEOUT), query_comparisons(controller, &catalog)).await;
         let comparisons = match outcome {

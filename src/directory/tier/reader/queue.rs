@@ -102,8 +102,11 @@ struct Request {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NeededBy {
+    /// No reader has asked for the chunk yet.
     PrefetchOnly,
-    Reader { last_asked: MonotonicTime },
+    Reader {
+        last_asked: MonotonicTime,
+    },
 }
 
 enum Stage {
@@ -280,7 +283,8 @@ impl DownloadQueue {
     fn record_miss(&mut self, position: Position, read: Read<'_>, now: MonotonicTime) -> Result<()> {
         // The cache has an entry as soon as it has made room for the chunk, even before the download.
         let admitted_location = self.cache.get(position).map(|entry| entry.location.clone());
-        let request = self.request(position, read.partition, now);
+        let request = self.get_or_create_request(position, read.partition, now);
+        // A request that was just created is `PrefetchOnly` too.
         let is_first_reader = request.needed_by == NeededBy::PrefetchOnly;
         request.needed_by = NeededBy::Reader { last_asked: now };
         let reader_takes_over = read.runner == Runner::Reader && request.retry.runner == Runner::Background;
@@ -301,22 +305,31 @@ impl DownloadQueue {
         }
         let Some(request) = self.requests.get(&position) else { return Ok(()) };
         match (&request.stage, admitted_location) {
-            // The chunk is queued or downloading already, so no job has to locate it.
+            // The chunk is queued or downloading already, so no job has to locate it. Only the first read takes this
+            // shortcut. After that, the request keeps its due time, which may be the end of a backoff.
             (Stage::Due(_), Some(location)) if is_first_reader => self.await_chunk(position, location, now),
-            // The chunk still has no room in the cache.
-            (Stage::Located(_), None) => {
-                self.stall.has_waiting_reader = true;
-                if !self.stall.is_check_pending {
-                    self.admit_or_check_stall(now);
-                }
-            }
+            (Stage::Located(_), None) => self.record_wait_for_room(now),
             _ => {}
         }
         Ok(())
     }
 
-    /// Returns the request for `position`, after creating it if necessary.
-    fn request(&mut self, position: Position, partition: WeakPartition, now: MonotonicTime) -> &mut Request {
+    /// Records that a reader has asked for a chunk that still has no room in the cache.
+    fn record_wait_for_room(&mut self, now: MonotonicTime) {
+        self.stall.has_waiting_reader = true;
+        if !self.stall.is_check_pending {
+            self.admit_or_check_stall(now);
+        }
+    }
+
+    /// Returns the request for `position`, after creating it if necessary. A new request is due now, and starts as
+    /// [`NeededBy::PrefetchOnly`].
+    fn get_or_create_request(
+        &mut self,
+        position: Position,
+        partition: WeakPartition,
+        now: MonotonicTime,
+    ) -> &mut Request {
         if !self.requests.contains_key(&position) {
             self.due.insert((now, position));
         }
@@ -495,7 +508,7 @@ impl DownloadQueue {
             if self.cache.get(position).is_none() {
                 let Some(location) = &location else {
                     // A job must locate the chunk first. `finish_locate` then continues this prefetch.
-                    let request = self.request(position, prefetch.partition.clone(), now);
+                    let request = self.get_or_create_request(position, prefetch.partition.clone(), now);
                     request.prefetch = Some(prefetch);
                     return;
                 };

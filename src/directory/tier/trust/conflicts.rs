@@ -17,14 +17,18 @@ use crate::util::sync::{Mutex, Notify};
 /// and its value is the scope.
 const SETTING: SettingName = SettingName("tier.conflict");
 
-/// The part of the log that may be an old copy.
+/// The part of the log that may be an old copy, from the smallest to the largest.
+///
+/// In every scope, a partition rejects appends while its manifest or the catalog has a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Only the partition's files are in doubt. This log wrote the manifest, but the partition has lost records since.
+    /// The local files of one partition of a standalone log. This log wrote the manifest itself, but the partition has
+    /// lost records since. The log may still delete the objects with their topic.
     Files,
-    /// The disk of a single replica may be old. The log must not change the objects of that partition.
+    /// The disk of one replica, in a cluster whose topic needs only one in-sync replica. Another copy of the log may
+    /// have written the manifest. The log must not change the partition's objects, even if the topic is deleted.
     Partition,
-    /// The log must change nothing in the bucket.
+    /// The whole log. Another copy of the log may have written the object. The log must change nothing in the bucket.
     Log,
 }
 
@@ -38,7 +42,10 @@ impl Scope {
     }
 }
 
-/// Turns the conflicts of single partitions among `changes` into conflicts of the log.
+/// Turns each [`Scope::Partition`] among `changes` into [`Scope::Log`].
+///
+/// The controller's node calls this until the log has been compared with the bucket after startup, because the other
+/// disks may be old too. [`Scope::Files`] stays as it is, because it is no sign of another copy.
 pub(crate) fn widen(changes: &mut [SettingChange]) {
     for change in changes {
         if change.key.starts_with(SETTING.0) && change.value.as_deref() == Some(Scope::Partition.name()) {
