@@ -20,28 +20,30 @@ use crate::error::Result;
 /// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: ClientHeartbeat) -> CommandResult {
     let details = complete_details(&request, stored_details(state, &request.group, &request.member_id));
-    let ClientHeartbeat { group, member_id, intent, owned, .. } = request;
+    let is_full_request = is_full_request(&request);
+    let ClientHeartbeat { group, member_id, instance_id, intent, owned: reported, .. } = request;
     check_ids(&group, &member_id)?;
     let is_join = intent == HeartbeatIntent::Join;
-    let is_full_request = is_join || (request.rebalance_timeout.is_some() && owned.is_some());
     let consumer_group = state.group(&group).map(|entry| &entry.consumer_group);
     let member = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id));
     if is_join && let Some(consumer_group) = consumer_group {
-        check_client_join(&group, &member_id, request.instance_id.as_ref(), consumer_group)?;
+        check_client_join(&group, &member_id, instance_id.as_ref(), consumer_group)?;
     }
     let current = member.and_then(|member| member.current.as_ref());
-    let owned = client_owned_partitions(owned, intent, current);
+    let owned = client_owned_partitions(reported, intent, current);
     // A client has one heartbeat in flight, on an ordered connection, so each counts as its latest.
     let sequence = match state.transient.member_timers(&group, &member_id) {
         Some(timers) => timers.last_sequence + 1,
         None => 1,
     };
+    // Each load of the coordinator is a new *incarnation*. The `heartbeat` module trusts `owned` only if the report
+    // names the current one, because the heartbeat could otherwise be a delayed one. A client's is always its latest.
     let last_incarnation = Some(state.transient.incarnation);
     let report = MemberReport { sequence, last_incarnation, owned: owned.clone(), revocation: Revocation::AllAtOnce };
-    let request = HeartbeatRequest { group, member_id, intent, details, report };
+    let completed = HeartbeatRequest { group, member_id, intent, details, report };
     // A client keeps its member id when it joins again, so its join is never treated as a duplicate.
     let (events, mut reply) =
-        if is_join { add_member(state, now, request)? } else { heartbeat::decide(state, now, request)? };
+        if is_join { add_member(state, now, completed)? } else { heartbeat::decide(state, now, completed)? };
     // The `heartbeat` module leaves the assignment out of the response if it equals `owned`. A Kafka client expects the
     // assignment anyway if it sent all fields, or if the heartbeat changed the group's state.
     let needs_assignment = is_full_request || !events.is_empty();
@@ -52,6 +54,12 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
         response.assignment = Some(owned);
     }
     Ok((events, reply))
+}
+
+/// Returns `true` if the client has sent all fields, and not only those that have changed. A join always has them all.
+/// In another heartbeat, the rebalance timeout and the owned partitions together are taken as the sign.
+fn is_full_request(request: &ClientHeartbeat) -> bool {
+    request.intent == HeartbeatIntent::Join || (request.rebalance_timeout.is_some() && request.owned.is_some())
 }
 
 /// Fills in the fields that a heartbeat omits. As in Kafka, they also keep their values if a member joins again.
@@ -97,6 +105,8 @@ fn check_client_join(
     {
         return Err(fenced_instance_error(group, owner));
     }
+    // A member that joins again must keep its instance id. It must also not have been *replaced*, which means that
+    // another member has taken over that instance id.
     let member = consumer_group.member(member_id);
     let changes_instance_id = member.is_some_and(|member| member.instance_id() != instance_id);
     if changes_instance_id || consumer_group.is_replaced(member_id) {
@@ -121,6 +131,8 @@ fn client_owned_partitions(
         // partition.
         reported.intersection(&held)
     } else {
+        // The `heartbeat` module accepts the previous epoch only if the client owns nothing beyond `held`. It needs the
+        // whole report to check that.
         reported
     }
 }

@@ -28,6 +28,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
         Command::CommitOffsets { group, member, offsets, producer } => {
             commits::commit(state, now, &group, member.as_ref(), producer.is_some(), offsets)
         }
+        // An open consumer periodically fetches no partitions, as a *keep-alive* for its group's offsets. If the group
+        // has no members, the offsets would otherwise expire, so the coordinator writes the older ones again.
         Command::FetchOffsets { group, partitions: Some(partitions), .. } if partitions.is_empty() => {
             Ok((expire::keep_alive(state, now, &group), Reply::Offsets(Vec::new())))
         }

@@ -69,7 +69,10 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
     add_member(state, now, request)
 }
 
-/// Adds a member that owns no partitions. A member that is already in the group keeps its target assignment, and its
+/// Adds a member that owns no partitions.
+///
+/// Only a Kafka client can be in the group already. It keeps its member id when it joins again, so `client_heartbeat`
+/// calls this function without going through [`join`]. Such a member keeps its target assignment, and its
 /// reconciliation starts over.
 pub(super) fn add_member(
     state: &mut GroupCoordinatorShard,
@@ -194,7 +197,8 @@ fn handle_duplicate_join(
 ///
 /// In a cluster, the coordinator lowers the stored timeout while a member is silent, and the next coordinator waits
 /// only for the stored time. A response lets the member read for a full session again, so the record must be raised
-/// first. A heartbeat that stores the member's details does that anyway, and the others call this function.
+/// first. Most heartbeats need not call this function: a lowered timeout makes their details differ from the stored
+/// ones, so [`keep_alive`] stores them again. A duplicate join and a heartbeat at the previous epoch do call it.
 fn extend_stored_session(
     group: &str,
     member_id: &str,
@@ -289,6 +293,7 @@ fn keep_alive(
     }
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
     let details = to_persisted(details, session_timeout);
+    // This is also true if the coordinator has lowered the stored session timeout. Storing the details raises it again.
     let details_changed = **old_details != details;
     if details_changed {
         check_details(&details)?;

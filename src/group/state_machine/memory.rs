@@ -43,11 +43,13 @@ impl GroupCoordinatorShard {
 
     /// Returns the size of the group without its offsets, or `None` if it does not exist.
     pub(crate) fn members_bytes(&self, group: &str) -> Option<usize> {
-        let classic_bytes = self.transient.classic.get_with_pending(group).map(ClassicGroup::size);
-        let Some(entry) = self.group(group) else { return classic_bytes };
-        // The record can hold the members of an earlier generation.
-        let record_bytes = entry.classic.as_ref().map(|record| ClassicGroup::new(group, record, Duration::ZERO).size());
-        let mut bytes = classic_bytes.max(record_bytes).unwrap_or(0);
+        let live_classic_bytes = self.transient.classic.get_with_pending(group).map(ClassicGroup::size);
+        let Some(entry) = self.group(group) else { return live_classic_bytes };
+        let stored_classic_bytes =
+            entry.classic.as_ref().map_or(0, |record| ClassicGroup::new(group, record, Duration::ZERO).size());
+        // Both sizes describe the same classic group. Its stored record can still list the members of an earlier
+        // generation, so count the larger size.
+        let mut bytes = live_classic_bytes.unwrap_or(0).max(stored_classic_bytes);
         for (id, member) in entry.consumer_group.members() {
             bytes += member.details.as_ref().map_or(0, |details| member_bytes(group, id, details));
             bytes += ENTRY_BYTES * partition_count(member);
@@ -81,8 +83,10 @@ impl GroupCoordinatorShard {
             return 0;
         }
         let freed = stored.map_or(0, |stored| member_bytes(group, member_id, stored));
+        let growth_per_member = member_bytes(group, member_id, &details).saturating_sub(freed);
+        // If the member's pattern matches new topics, the members that had the same subscription store them too.
         let others = members_sharing_matches(group, consumer_group, member_id, &details);
-        let growth = (1 + others.len()) * member_bytes(group, member_id, &details).saturating_sub(freed);
+        let growth = (1 + others.len()) * growth_per_member;
 
         // The heartbeat may compute a new target assignment, which adds every subscribed partition that has no owner.
         let assigned = consumer_group.members().map(|(_, member)| member.target().count()).sum();

@@ -296,10 +296,10 @@ pub(crate) struct ReplicaReport {
 /// the eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
-    /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete` or
-    /// `Intact`, or its node registers again.
+    /// The replica is unusable. If it was a candidate, it becomes suspect. It can neither lead nor join the ISR until
+    /// it is reported as `Incomplete` or `Intact`, or its node registers again.
     Offline,
-    /// The replica may lack records at the end of its log.
+    /// The replica is usable, but may lack records at the end of its log. If it was a candidate, it becomes suspect.
     Incomplete,
     /// The replica went offline without losing anything, for example because the process ran out of file descriptors or
     /// memory, and is usable again. It stays untrusted, as after a crash, but is no longer suspect.
@@ -310,12 +310,16 @@ pub(crate) enum ReplicaCondition {
     /// The replica has lost nothing, but cannot store more records. It leaves the ISR, unless the ISR would then be
     /// below its minimum size.
     Unwritable,
-    /// The replica is the leader, and confirms that the partition no longer needs the replicas whose removal is pending
-    /// in this partition epoch. Those are former members of the ISR, or the old replicas of a reassignment.
+    /// The replica is the leader, and confirms that the partition no longer needs certain other replicas.
+    ///
+    /// Until this report, the controller keeps former members of the ISR as candidates for elections, and keeps the old
+    /// replicas of a reassignment. It then drops those candidates or, if there are none, completes the reassignment. It
+    /// ignores the report if the partition has changed since `partition_epoch`.
     ConfirmsRemoval { partition_epoch: u32 },
 }
 
-/// The state that a node reports in a heartbeat.
+/// The state that a node reports in a heartbeat. The node does not send `voters` and `quorum_members`. The controller's
+/// node fills them in when it receives the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,
@@ -329,11 +333,13 @@ pub(crate) struct Heartbeat {
     /// Fences the node until a heartbeat without this flag.
     pub(crate) wants_fence: bool,
     pub(crate) disk: DiskSpeed,
-    /// The nodes that refuse this node's connections.
+    /// The nodes that refuse this node's connections. Ignored unless this node is a voter. A node that refuses a
+    /// majority of the voters can be fenced before its session expires.
     pub(crate) refusing_nodes: Vec<NodeId>,
-    /// The current voters, according to the controller. `refusing_nodes` is ignored unless the sender is a voter.
+    /// The current voters of the metadata quorum.
     pub(crate) voters: Vec<NodeId>,
-    /// The voters and the learners, or `None` if the controller has only just been elected, and does not know them yet.
+    /// The voters and the learners. The controller unregisters the client-only nodes that have gone, except these. It
+    /// unregisters none while this is `None`, which means that it has only just been elected and does not know them.
     pub(crate) quorum_members: Option<Vec<NodeId>>,
 }
 
