@@ -422,18 +422,23 @@ impl Pollable for ConcurrentPoll<'_> {
         let follows_error = self.consumer.last_error_partition().is_some();
         self.consumer.prepare_fetch(Handling::Concurrent)?;
         let core = &mut *self.consumer.core;
-        let outcome = match self.goal {
+        let should_fetch_again = match self.goal {
+            // Nothing is left to wait for. This poll has no bound, but that outcome ends it without records.
             Goal::Handover if core.awaited_record().is_none() => return Ok(FetchOutcome::BoundReached),
-            Goal::Handover => FetchOutcome::Idle,
-            // Return the ready records without fetching. If a partition failed in every fetch, each poll would
-            // otherwise return its error, and never the records of the other partitions.
-            Goal::Records if follows_error && core.processing.dispatcher().has_ready() => FetchOutcome::Retry,
-            Goal::Records => core.processing.fill_queues(&mut core.fetcher)?,
+            Goal::Handover => false,
+            // Skip the fetch, so that the ready records are returned below. If a partition failed in every fetch, each
+            // poll would otherwise return its error, and never the records of the other partitions. If the records stop
+            // being ready meanwhile, for example because the lease expires, the skipped fetch is still needed.
+            Goal::Records if follows_error && core.processing.dispatcher().has_ready() => true,
+            Goal::Records => {
+                let outcome = core.processing.fill_queues(&mut core.fetcher)?;
+                matches!(outcome, FetchOutcome::Retry)
+            }
         };
         if core.processing.dispatcher().has_ready() {
             return Ok(FetchOutcome::Records(()));
         }
-        if matches!(outcome, FetchOutcome::Retry) {
+        if should_fetch_again {
             return Ok(FetchOutcome::Retry);
         }
         core.check_heartbeats()?;

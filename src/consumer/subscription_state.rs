@@ -2,11 +2,14 @@
 //!
 //! A `Fetcher` owns one [`SubscriptionState`], which has an *entry* ([`TopicPartitionState`]) for each partition. Other
 //! modules refer to an entry by its index. The *revision* is a counter that advances whenever those indexes, or
-//! anything else that they have cached, may be out of date. A *remainder* is the part of a fetch that a poll could not
-//! return because of its limits.
+//! anything else that they have cached, may be out of date.
 //!
-//! The partitions are fetched in *turns*: each turn reads one partition once. A consumer keeps track of the records
-//! that it has returned in one of two ways:
+//! The partitions are fetched in *turns*: each turn reads one partition once. A *remainder* is the part of a fetch that
+//! a poll could not return because of its limits. The remainders of all partitions share one memory limit. A remainder
+//! that fits has a [`Reservation`], and waits for its partition's next turn. If it does not fit, an ordinary poll gives
+//! that partition the following turns too, until it does. A poll for concurrent handlers discards it instead.
+//!
+//! A consumer keeps track of the records that it has returned in one of two ways:
 //!
 //! - The records of an ordinary poll are *unconfirmed* until the application polls again or commits, or until their
 //!   transaction commits. The entry's [`ProcessingTracker`] knows where they begin.
@@ -179,17 +182,22 @@ impl Drop for Reservation {
 /// What a partition has fetched or requested since its last seek.
 #[derive(Debug, Default)]
 pub(super) struct Prefetch {
+    // The buffer and its memory.
     /// The fetch result for the current position.
     pub(super) buffered: Option<Buffered>,
-    /// Covers `buffered` while the partition waits for its next turn with records left over.
+    /// The share of the memory limit that `buffered` uses between turns. `None` if the last turn left nothing to keep,
+    /// or left a remainder that does not fit (see [`Self::has_remainder_over_limit`]).
     pub(super) reservation: Option<Reservation>,
-    /// Limits the fetches from another node while memory is short.
-    pub(super) max_fetch_bytes: Option<usize>,
-    /// Stops fetches from other nodes until the partition's next turn in which its queue has room. It is set if
-    /// `buffered` waits for that room, or was discarded for lack of memory.
-    pub(super) is_throttled: bool,
-    /// The least number of turns that it takes to return the remainder, if each offset has a record.
+    /// The least number of turns that it takes to return the remainder, if each offset has a record. It is 3 for 1,200
+    /// offsets and 500 records per poll. It tells whether the partition will soon need another fetch.
     pub(super) remainder_turns: u64,
+
+    // Fetches from other nodes.
+    /// Stops these fetches until a turn reads the partition again. It is set when `buffered` must wait for room in the
+    /// partition's queue. It is also set when `buffered` is discarded because it does not fit in the memory limit.
+    pub(super) is_throttled: bool,
+    /// Limits the size of a fetch while memory is short.
+    pub(super) max_fetch_bytes: Option<usize>,
     /// The log start offset that the leader last reported. [`FetchPosition::Earliest`] fetches from here.
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can wait there for new records.
@@ -198,13 +206,17 @@ pub(super) struct Prefetch {
     pub(super) sequential_fetches: u32,
     /// When this partition last received records, counted in the prefetcher's rounds of receiving responses.
     pub(super) last_served_round: u64,
+
+    // Offset lookups, and the validation of the position.
     /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
-    /// Set after the partition's error or a failed handler. Until this time, polls that can wait skip the partition.
-    pub(super) retry_at: Option<MonotonicTime>,
     /// A position that the leader of this epoch has confirmed.
     pub(super) validated: Option<(Position, LeaderEpoch)>,
+
+    // Backoffs after errors.
+    /// Set after the partition's error or a failed handler. Until this time, polls that can wait skip the partition.
+    pub(super) retry_at: Option<MonotonicTime>,
     /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The
     /// leader's first successful response after this time clears it.
     pub(super) use_leader_until: Option<MonotonicTime>,
@@ -213,6 +225,17 @@ pub(super) struct Prefetch {
 impl Prefetch {
     pub(super) fn has_remainder(&self) -> bool {
         matches!(self.buffered, Some(Buffered::Remainder(..)))
+    }
+
+    /// Returns `true` if the last turn left a remainder that does not fit in the memory limit. The partition then gets
+    /// the next turn too.
+    fn has_remainder_over_limit(&self) -> bool {
+        self.has_remainder() && self.reservation.is_none()
+    }
+
+    /// Returns `true` if the partition is throttled and has given up its buffered records, so it must read them again.
+    pub(super) const fn has_discarded_records(&self) -> bool {
+        self.is_throttled && self.buffered.is_none()
     }
 
     pub(super) fn remainder(&self) -> Option<&FetchSplitter> {
@@ -230,7 +253,7 @@ impl Prefetch {
                 splitter.memory_bytes() + later_batches.as_ref().map_or(0, |batches| batches.records.len())
             }
             Some(Buffered::Ready(Ok(batches))) => batches.records.len(),
-            Some(Buffered::Ready(Err(_)) | Buffered::UnconfirmedError(_)) | None => 0,
+            Some(Buffered::Ready(Err(_)) | Buffered::WithheldError(_)) | None => 0,
         }
     }
 
@@ -252,7 +275,7 @@ impl Prefetch {
         Some(*splitter)
     }
 
-    /// Takes the buffered result if a poll can return it. Leaves an unconfirmed error or a remainder in place.
+    /// Takes the buffered result if a poll can return it. Leaves a withheld error or a remainder in place.
     pub(super) fn take_ready(&mut self) -> Option<Result<RawFetch>> {
         match self.buffered.take() {
             Some(Buffered::Ready(result)) => Some(result),
@@ -281,18 +304,18 @@ pub(super) enum Buffered {
     Ready(Result<RawFetch>),
     /// The leader reported that the position is beyond its log end or was truncated. The error is withheld until that
     /// node confirms that it is still the leader.
-    UnconfirmedError(Error),
+    WithheldError(Error),
     /// The records of a fetch that no poll has returned yet, because they exceeded a poll's limits.
     /// The second field has the batches after those records, which are not decoded yet.
     Remainder(Box<FetchSplitter>, Option<RawFetch>),
 }
 
 impl Buffered {
-    /// Wraps a fetch error. The error starts as unconfirmed if a stale leader could have caused it.
+    /// Wraps a fetch error. The error is withheld at first if a stale leader could have caused it.
     pub(super) fn error(error: Error) -> Self {
         if is_beyond_log(&error) {
             mutants::inject!(CLUSTER_TRUSTS_STALE_LEADER, return Self::Ready(Err(error)));
-            Self::UnconfirmedError(error)
+            Self::WithheldError(error)
         } else {
             Self::Ready(Err(error))
         }
@@ -445,8 +468,9 @@ impl TopicPartitionState {
         self.listener = None;
     }
 
-    /// Stops waiting for new records, because the partition's queue has no room for them.
-    pub(super) fn throttle(&mut self) {
+    /// Stops waiting for new records, because the partition's queue has no room for them. Throttles the partition
+    /// only if it has a buffered result.
+    pub(super) fn wait_for_queue_room(&mut self) {
         self.listener = None;
         self.prefetch.sequential_fetches = 0;
         // Without a buffered result, a fetch from another node may be in flight. It continues.
@@ -578,7 +602,6 @@ pub(super) struct SubscriptionState {
     next_fetch_index: usize,
     /// Version of the topic metadata that was last applied.
     metadata_version: u64,
-    /// Incremented whenever the set of fetchable partitions may have changed.
     revision: u64,
     /// The indexes of the partitions that have received a result from another node since the last fetch.
     received: Vec<usize>,
@@ -615,8 +638,8 @@ impl SubscriptionState {
         self.metadata_version
     }
 
-    /// Returns the change counter of the assignment. When it advances, the next fetch must try every partition
-    /// again.
+    /// Returns the revision, which advances whenever what other modules have cached about the entries may be out of
+    /// date.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
@@ -640,10 +663,12 @@ impl SubscriptionState {
         self.set_position(index, position);
         let state = &mut self.states[index];
         if let Some(queue) = &state.queue {
-            // A consumer seeks to a position without an offset only to start again at the committed offset. No commit
-            // passes an unfinished record, so that seek discards them all.
-            let target = if let FetchPosition::At(position) = position { position.offset } else { Offset::ZERO };
-            queue.seek(target);
+            match position {
+                FetchPosition::At(position) => queue.seek(position.offset),
+                // A consumer seeks to a position without an offset only to start again at the committed offset. No
+                // commit passes an unfinished record, so all of them will be fetched again.
+                _ => queue.discard_all(),
+            }
         }
         state.processing = None;
         state.committed = None;
@@ -761,11 +786,9 @@ impl SubscriptionState {
     pub(super) fn set_position(&mut self, index: usize, position: FetchPosition) {
         self.bump_revision();
         let state = &mut self.states[index];
-        // A remainder that does not fit in the memory limit has no reservation, and its partition also gets the next
-        // turn. This call discards the remainder, so pass the turn on. Otherwise, a seek after every
-        // poll would starve the other partitions.
-        let has_unreserved_remainder = state.prefetch.has_remainder() && state.prefetch.reservation.is_none();
-        if self.next_fetch_index == index && has_unreserved_remainder {
+        // The partition may have kept the turn only to use up its remainder, which this call discards. Pass the turn
+        // on, or a seek after every poll would starve the other partitions.
+        if self.next_fetch_index == index && state.prefetch.has_remainder_over_limit() {
             self.next_fetch_index += 1;
         }
         state.fetch_position = position;
@@ -889,7 +912,8 @@ impl SubscriptionState {
         self.states.iter().filter(|state| state.is_in(partitions))
     }
 
-    /// Makes the next fetch try every partition and renew its background requests.
+    /// Advances the revision, so that the next fetch tries every partition and renews its background requests. Also
+    /// makes the next commit examine every partition, so the caller need not call `mark_maybe_uncommitted`.
     pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
         self.maybe_uncommitted = MaybeUncommitted::All;

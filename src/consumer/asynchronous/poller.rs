@@ -69,7 +69,10 @@ pub(super) struct AsyncPoller<C> {
     is_dropped: Arc<AtomicBool>,
     waker: PollWaker,
     state: State,
-    /// The kind of poll that `state` belongs to. Only a call of the same kind can continue that poll.
+    /// The kind of the latest call. A call of the same kind continues the poll in `state`.
+    ///
+    /// A call of another kind ends that poll, which may leave unread records. An unbounded call returns those records.
+    /// A bounded or concurrent call rewinds instead, and fetches them again.
     kind: PollKind,
     /// Set once the stream has returned the error of a closed log.
     has_stream_ended: bool,
@@ -117,13 +120,13 @@ impl State {
         if unread.cursor.is_some() { Some(unread) } else { None }
     }
 
-    /// Takes the result of the latest poll, which must have finished.
-    fn take_result(&mut self) -> Result<Option<Box<Unread>>> {
+    /// Returns the error of a failed poll, and becomes `Idle`. Any other state stays as it is.
+    fn take_error(&mut self) -> Result<()> {
         match std::mem::take(self) {
-            Self::Fetched(unread) => Ok(Some(unread)),
-            Self::Failed(error) => Err(error),
-            Self::Idle | Self::Polling(_) | Self::Dispatching(_) | Self::BoundReached => Ok(None),
+            Self::Failed(error) => return Err(error),
+            state => *self = state,
         }
+        Ok(())
     }
 }
 
@@ -265,17 +268,19 @@ impl<C: BlockingClient> AsyncPoller<C> {
         self.switch_to(PollKind::Unbounded);
         loop {
             ready!(self.poll_reply(context));
-            match self.state.take_result()? {
-                Some(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
+            match std::mem::take(&mut self.state) {
+                State::Fetched(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
                 // The partitions may have been reassigned. Put the records back, so that the next poll rewinds to them.
-                Some(unread) => self.state = State::Fetched(unread),
-                None => {}
+                State::Fetched(unread) => self.state = State::Fetched(unread),
+                State::Failed(error) => return Poll::Ready(Err(error)),
+                State::Idle | State::Polling(_) | State::Dispatching(_) | State::BoundReached => {}
             }
             self.start_poll(scope);
         }
     }
 
     /// Ends a poll of another kind that is in progress, because it may not return the records that `kind` waits for.
+    /// Does not wait for that poll, whose result still arrives in `state`.
     fn switch_to(&mut self, kind: PollKind) {
         if self.kind != kind && self.state.is_polling() {
             self.waker.wake();
@@ -302,7 +307,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         });
     }
 
-    /// Queues `poll`, which returns the next state.
+    /// Rewinds to any unread records, and queues `poll`, which returns the next state.
     fn queue_poll(&mut self, poll: impl FnOnce(&mut C) -> Result<State> + Send + 'static) {
         let is_dropped = Arc::clone(&self.is_dropped);
         let job = move |client: &mut C| if is_dropped.load(Ordering::Acquire) { Ok(State::Idle) } else { poll(client) };
@@ -379,10 +384,7 @@ impl AsyncPoller<Consumer> {
         self.switch_to(PollKind::Concurrent);
         loop {
             ready!(self.poll_reply(context));
-            if let State::Failed(_) = self.state {
-                // This returns the error, and leaves the state `Idle`.
-                self.state.take_result()?;
-            }
+            self.state.take_error()?;
             if let Some(record) = self.take_ready_record() {
                 return Poll::Ready(Ok(record));
             }

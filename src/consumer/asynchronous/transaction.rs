@@ -36,12 +36,15 @@ impl AsyncConsumer {
         let transaction = match producer.begin_with_poll_interval(self.max_poll_interval).await {
             Ok(transaction) => transaction,
             Err(error) => {
-                let paced = self.poller.call(|consumer| Ok(poll_waiter::pace_error(consumer, error))).await?;
-                return Err(paced);
+                // Delay a repeated error, so that a loop that retries does not spin. The delay blocks, so it runs on
+                // the consumer's thread.
+                let error = self.poller.call(|consumer| Ok(poll_waiter::pace_error(consumer, error))).await?;
+                return Err(error);
             }
         };
-        // End any earlier poll before the `Input` exists. Dropping an `Input` discards the poll in progress, and moves
-        // back only to records that were fetched in the transaction. It would skip the records of an earlier poll.
+        // A dropped future may have left a poll running. End that poll before creating the `Input`, which is the guard
+        // that aborts the consumer's side of the transaction. An abort discards the poll in progress, but moves back
+        // only to records that were fetched in the transaction. The records of the earlier poll would then be lost.
         self.poller.interrupt_poll().await;
         let input = Input { poller: &mut self.poller };
         input.poller.call(Consumer::begin_input).await?;
@@ -91,6 +94,8 @@ impl AsyncConsumerTransaction<'_> {
     ///
     /// Dropping the future loses no record, and the transaction can still commit the input that it has returned.
     pub async fn poll(&mut self) -> Result<ConsumerRecords> {
+        // Any poll can revoke a partition, so the offsets of earlier polls cannot wait for `commit`. Once they are
+        // sent, a new owner waits for the transaction's outcome (KIP-447), instead of processing the same records.
         if self.has_unsent_offsets {
             let offsets = self.input.offsets().await?;
             self.transaction.send_offsets(offsets).await?;

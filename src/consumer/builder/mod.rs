@@ -261,10 +261,13 @@ impl ConsumerBuilder {
         /// are returned or a seek discards them, they keep their segment's files from being removed, like
         /// [`ConsumerRecords`](super::ConsumerRecords).
         ///
-        /// Default: 500, or more for a loop that mostly waits for its commits. The polls of such a loop double in size,
-        /// up to 64,000 records, until processing one takes four times as long as its commit, or a second. If the
-        /// handler then slows down, iterating over the large poll counts as polling, and the next poll is small again.
-        /// Polls in a transaction and for concurrent handlers do not grow. Kafka: `max.poll.records` (default: 500).
+        /// Without this setting, the polls grow if the application's loop mostly waits for its commits. They double in
+        /// size, up to 64,000 records, until processing one takes four times as long as its commit, or a second. If the
+        /// handler then slows down, the consumer stays in its group, because taking records from the large result
+        /// counts as a poll for `max_poll_interval`. The next poll is small again. Polls in a transaction and for
+        /// concurrent handlers do not grow.
+        ///
+        /// Default: 500, growing as described above. Kafka: `max.poll.records` (default: 500).
         max_poll_records;
     }
 
@@ -280,11 +283,16 @@ impl ConsumerBuilder {
     /// Sets the maximum number of unfinished records that [`Consumer::poll_pending`] keeps, over all partitions. Must
     /// be at least 1.
     ///
-    /// The limit counts the records that are pending, those that wait for an earlier record of their key, and those
-    /// that wait for another attempt. Half of it is divided equally among the partitions. A busy partition borrows from
-    /// the other half, so the only busy one of 200 partitions can use about 30 % of the limit. A partition that the
-    /// consumer gains gets its part even if stuck partitions have used up the limit. The consumer then holds back more
-    /// records for a while, but never has more pending.
+    /// A record is *unfinished* from its fetch until it is marked as done. It is either *pending*, which means that the
+    /// application has it, or it waits in the consumer, for example for an earlier record of its key or for a retry.
+    ///
+    /// Each partition is guaranteed an equal part of half the limit. The rest is a pool. A partition may borrow an
+    /// equal part of the pool, or half of what the others have left of it, whichever is more. With a limit of 1,000 and
+    /// 200 partitions, each is guaranteed 2 records, and the pool has 600. If only one partition is busy, it can have
+    /// 302.
+    ///
+    /// A partition that the consumer gains gets its guaranteed part even if stuck partitions have used up the limit.
+    /// The unfinished records then exceed the limit for a while, but the pending ones never do.
     ///
     /// Raise it to keep more than a few hundred handlers busy. Lower it if the handlers need longer for this many
     /// records than [`max_poll_interval`](Self::max_poll_interval) or a [graceful stop](Consumer::close_gracefully)

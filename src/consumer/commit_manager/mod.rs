@@ -59,7 +59,7 @@ pub(super) struct CommitManager {
     /// Set during `close_gracefully`, which promises that no record is repeated. Polls then return the error of an
     /// automatic commit even if an outage has caused it.
     is_stopping: bool,
-    /// Set from the final commit of a revocation until that revocation ends.
+    /// Set from the start of a revocation's final commit until that revocation ends, or the commit must be repeated.
     final_commit: Option<FinalCommit>,
     /// Set while a transaction is open. It has the offsets that were last passed to that transaction.
     transaction: Option<PartitionOffsets>,
@@ -84,6 +84,17 @@ struct FinalCommit {
     partitions: Vec<TopicPartition>,
     /// `None` if there was nothing to commit.
     id: Option<CommitId>,
+}
+
+/// The progress of a revocation's final commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FinalCommitStatus {
+    /// It has not been started, or must be repeated.
+    Due,
+    /// It has been started, and its result has not been reported yet.
+    InFlight,
+    /// It has succeeded or failed for good, or none is needed.
+    Done,
 }
 
 impl CommitManager {
@@ -219,33 +230,38 @@ impl CommitManager {
         }
         // Wait first, so that the final commit includes the offsets of any earlier commits that fail.
         ready!(self.poll_commits_of(fetcher, partitions));
-        if self.is_final_commit_due(fetcher) {
+        if self.final_commit_status(fetcher) == FinalCommitStatus::Due {
             let id = self.begin_auto_commit(fetcher, session);
             self.final_commit = Some(FinalCommit { partitions: partitions.to_vec(), id });
             ready!(self.poll_commits_of(fetcher, partitions));
         }
-        if self.is_final_commit_due(fetcher) || self.is_final_commit_pending() {
-            return Poll::Pending;
+        match self.final_commit_status(fetcher) {
+            // Due: the commit above has failed because a topic was deleted, so the next call repeats it.
+            // In flight: the commit may have only offsets of other partitions, which `poll_commits_of` does not await.
+            FinalCommitStatus::Due | FinalCommitStatus::InFlight => Poll::Pending,
+            FinalCommitStatus::Done => {
+                self.end_revocation();
+                Poll::Ready(self.take_auto_commit_error())
+            }
         }
-        self.end_revocation();
-        Poll::Ready(self.take_auto_commit_error())
     }
 
     /// Returns `true` if the consumer commits by itself before it gives up partitions. Concurrent handlers can finish
     /// at any time, so the application's own last commit cannot cover their work.
     fn needs_final_commit(&self, fetcher: &Fetcher) -> bool {
-        let has_concurrent_handlers = fetcher.assignment().has_queues();
-        self.is_auto_commit_enabled() || has_concurrent_handlers
+        // Only the partitions of concurrent handlers have queues.
+        self.is_auto_commit_enabled() || fetcher.assignment().has_queues()
     }
 
-    /// Returns `true` if the final commit is still needed, and has not been started. That is also the case after an
-    /// automatic commit has failed because a topic was deleted, because `collect_results` then clears `final_commit`.
-    fn is_final_commit_due(&self, fetcher: &Fetcher) -> bool {
-        self.final_commit.is_none() && self.needs_final_commit(fetcher)
+    fn final_commit_status(&self, fetcher: &Fetcher) -> FinalCommitStatus {
+        match self.final_commit {
+            None if self.needs_final_commit(fetcher) => FinalCommitStatus::Due,
+            Some(FinalCommit { id: Some(id), .. }) if self.is_pending(id) => FinalCommitStatus::InFlight,
+            _ => FinalCommitStatus::Done,
+        }
     }
 
-    fn is_final_commit_pending(&self) -> bool {
-        let Some(FinalCommit { id: Some(id), .. }) = self.final_commit else { return false };
+    fn is_pending(&self, id: CommitId) -> bool {
         // Results are reported in the order of the ids.
         self.pending.front().is_some_and(|oldest| oldest.id <= id)
     }
@@ -341,6 +357,7 @@ impl CommitManager {
                 match (pending.recipient, &result) {
                     (Recipient::Callback(callback), _) => self.due_callbacks.push_back((callback, result.clone())),
                     // A topic was deleted meanwhile. The next commit leaves it out, and covers the other partitions.
+                    // If a revocation has started its final commit, forgetting that commit makes it due again.
                     (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
                     (Recipient::Poll, Err(error)) if self.is_stopping => self.auto_commit_error = Some(error.clone()),
                     (Recipient::Poll, Err(error)) => {

@@ -24,15 +24,35 @@ pub(in crate::consumer) enum FetchBound {
 }
 
 /// Knows where each partition ends under the [`FetchBound`] of the current poll, if that poll has one.
+///
+/// A *`poll_to_end` loop* is the series of polls that reads up to one set of [`FetchBound::EndOffsets`]. The loop keeps
+/// its ends in each partition's `end_offset`. Each fetch works on a copy of the ends that apply to it.
 #[derive(Default)]
 pub(super) struct BoundTracker {
-    /// Set during a fetch within a [`FetchBound`]. It has the only partitions to fetch, and the offset at which each
-    /// one ends.
-    ends: Option<SortedMap<PartitionId, Offset>>,
-    /// Whether `ends` are those of [`FetchBound::EndOffsets`], which compaction can move.
-    can_extend_ends: bool,
-    /// Set during a `poll_to_end` loop.
+    current_fetch: CurrentFetch,
+    /// Set during a `poll_to_end` loop, also between its polls.
     end_lookups: Option<EndOffsetLookups>,
+}
+
+/// The bound of the fetch in progress. Each map has the only partitions to fetch, and the offset at which each ends.
+#[derive(Default)]
+enum CurrentFetch {
+    /// The fetch has no bound, or none is in progress.
+    #[default]
+    Unbounded,
+    /// The caller of `poll_to` has chosen the end, so it never moves.
+    OnePartition(SortedMap<PartitionId, Offset>),
+    /// The ends are those of the `poll_to_end` loop, which compaction can move.
+    EndOffsets(SortedMap<PartitionId, Offset>),
+}
+
+impl CurrentFetch {
+    const fn ends(&self) -> Option<&SortedMap<PartitionId, Offset>> {
+        match self {
+            Self::Unbounded => None,
+            Self::OnePartition(ends) | Self::EndOffsets(ends) => Some(ends),
+        }
+    }
 }
 
 impl BoundTracker {
@@ -69,28 +89,30 @@ impl BoundTracker {
 
     /// Restricts fetching to the partitions in `ends`, until [`Self::end_fetch`] is called.
     pub(super) fn begin_fetch(&mut self, bound: &FetchBound, ends: SortedMap<PartitionId, Offset>) {
-        self.can_extend_ends = *bound == FetchBound::EndOffsets;
-        self.ends = Some(ends);
+        self.current_fetch = match bound {
+            FetchBound::OnePartition { .. } => CurrentFetch::OnePartition(ends),
+            FetchBound::EndOffsets => CurrentFetch::EndOffsets(ends),
+        };
     }
 
     pub(super) fn end_fetch(&mut self) {
-        self.ends = None;
+        self.current_fetch = CurrentFetch::Unbounded;
     }
 
     /// Returns the only partitions that the current fetch may read, or `None` if it has no bound.
     pub(super) fn partition_ids(&self) -> Option<impl Iterator<Item = PartitionId>> {
-        self.ends.as_ref().map(|ends| ends.keys().copied())
+        self.current_fetch.ends().map(|ends| ends.keys().copied())
     }
 
     /// Returns the offset at which the current fetch must stop reading a partition, if it has a bound.
     pub(super) fn end_of(&self, state: &TopicPartitionState) -> Option<Offset> {
-        let ends = self.ends.as_ref()?;
+        let ends = self.current_fetch.ends()?;
         ends.get(&state.partition_id()).copied()
     }
 
     /// Returns `true` if the current fetch has a bound, and must not read this partition at all.
     pub(super) fn excludes(&self, state: &TopicPartitionState) -> bool {
-        self.ends.is_some() && self.end_of(state).is_none()
+        self.current_fetch.ends().is_some() && self.end_of(state).is_none()
     }
 
     /// Moves a partition's end in the current `poll_to_end` loop up to `compacted_end`.
@@ -103,8 +125,8 @@ impl BoundTracker {
             return;
         }
         state.end_offset = EndOffset::Known(compacted_end);
-        if self.can_extend_ends
-            && let Some(ends) = &mut self.ends
+        // Move the current fetch's copy too. A `poll_to` in the middle of the loop keeps its own end.
+        if let CurrentFetch::EndOffsets(ends) = &mut self.current_fetch
             && let Some(bound) = ends.get_mut(&state.partition_id())
         {
             *bound = compacted_end;

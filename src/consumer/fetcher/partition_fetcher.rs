@@ -109,10 +109,13 @@ impl PartitionFetcher {
             None => splitter.split(max_records),
         };
         if let Some(remainder) = remainder {
-            // If `part` is smaller than the limits allow, the bound has cut it short.
-            let has_reached_end = part.records().count() < max_records;
-            if context.state(index).end_offset != EndOffset::Unknown && has_reached_end {
-                // A `poll_to_end` loop never returns these records, and the next poll may be a long time away.
+            // `part` has fewer records than the limits allow only if the bound has cut it short.
+            let was_cut_by_bound = part.records().count() < max_records;
+            // Only a `poll_to_end` loop sets `end_offset`. `poll_to` has a bound too, but does not set it.
+            let is_polling_to_end = context.state(index).end_offset != EndOffset::Unknown;
+            if is_polling_to_end && was_cut_by_bound {
+                // The remainder is past the loop's end, and the first poll after the loop may be a long time away.
+                // Unlike `keep`, `postpone` drops records of a local replica, which that poll then reads again.
                 self.remainders.postpone(context, index, remainder);
             } else {
                 self.remainders.keep(context, index, remainder);
@@ -134,7 +137,7 @@ impl PartitionFetcher {
             _ => fetched.fetch_offset().into(),
         };
         if fetched.next_offset() == fetched.fetch_offset() {
-            // The bound is at the position.
+            // The bound is at the position, so nothing was read. This still resolves `Earliest` to an offset.
             context.assignment_mut().replace_position(index, start);
             return TurnOutcome::Idle;
         }

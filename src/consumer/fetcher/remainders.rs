@@ -6,7 +6,11 @@
 //! - In an ordinary poll, the partition also gets the next turns, until the remainder fits or is used up. Only this one
 //!   remainder is outside the pool.
 //! - With concurrent handlers, the partition may have to wait long for room in its queue. It discards the remainder,
-//!   and reads those records again later.
+//!   and reads those records again later. So does a partition that an ordinary poll cannot read yet, because its queue
+//!   still has records for such handlers.
+//!
+//! A partition is *throttled* if its buffered records wait for room in its queue, or if it has discarded them here. It
+//! then fetches nothing from other nodes until a turn reads it again.
 //!
 //! An `index` is a partition's place in the assignment.
 
@@ -50,7 +54,10 @@ impl Remainders {
         self.buffers.observe(&remainder);
         let max_turn_records = context.settings.max_poll_records();
         let prefetch = &mut context.state_mut(index).prefetch;
+        // The prefetcher, which fetches from other nodes, uses this to tell whether the partition soon needs a fetch.
         prefetch.remainder_turns = remainder.remaining_offsets().div_ceil(max_turn_records as u64);
+        // This turn has taken the buffered result, and put back only the undecoded batches that follow `remainder`. The
+        // buffer therefore has no error that could be lost here.
         let later_batches = prefetch.take_ready().and_then(Result::ok);
         prefetch.buffered = Some(Buffered::Remainder(Box::new(remainder), later_batches));
     }
@@ -78,8 +85,8 @@ impl Remainders {
         Some(remainder)
     }
 
-    /// Reserves the memory of what a partition has left after its turn, or discards it. A *throttled* partition is one
-    /// that waits for room in its queue.
+    /// Reserves the memory of what a partition has left after its turn, or discards it. That is its remainder or, if
+    /// the partition is throttled, whatever it has buffered.
     pub(super) fn reserve(&self, state: &mut TopicPartitionState, handling: Handling) -> NextTurn {
         let prefetch = &mut state.prefetch;
         prefetch.reservation = None;
@@ -91,18 +98,22 @@ impl Remainders {
         if prefetch.reservation.is_some() {
             return NextTurn::NextPartition;
         }
-        if handling == Handling::Sequential && !prefetch.is_throttled {
+        let can_continue_at_once = handling == Handling::Sequential && !prefetch.is_throttled;
+        if can_continue_at_once {
             return NextTurn::SamePartition;
         }
-        // A partition that waits for its handlers must not stop the others, so it discards the records, and reads fewer
-        // of them next time. No read is smaller than one batch, so a single batch may exceed an otherwise empty pool.
-        if prefetch.remainder().is_some_and(|remainder| remainder.batch_count() == 1) {
+        // No read is smaller than one batch, so a single batch may exceed an otherwise empty pool.
+        let is_single_batch = prefetch.remainder().is_some_and(|remainder| remainder.batch_count() == 1);
+        if is_single_batch {
             prefetch.reservation = self.buffers.reserve_alone(bytes);
+            if prefetch.reservation.is_some() {
+                return NextTurn::NextPartition;
+            }
         }
-        if prefetch.reservation.is_none() {
-            prefetch.discard_buffered();
-            prefetch.is_throttled = true;
-        }
+        // A partition that waits for its handlers must not stop the others, so it discards the records, and reads fewer
+        // of them next time.
+        prefetch.discard_buffered();
+        prefetch.is_throttled = true;
         NextTurn::NextPartition
     }
 

@@ -3,11 +3,13 @@
 //! A *turn* reads one partition once. Only the *ready* partitions get one: those that may have changed since they were
 //! last found empty. A partition's *remainder* is the part of a read that exceeded the poll's limits.
 //!
-//! A poll that can still wait begins a new *attempt* with each of its fetches. Once it cannot wait, all of its
-//! remaining fetches are one attempt.
+//! An *attempt* is one or more fetches of a poll that treat failed partitions alike ([`FailedPartitions`]), and share
+//! one limit on how far they skip aborted records. While a poll can still wait, each fetch is an attempt of its own.
+//! Once it cannot wait, all of its remaining fetches are one attempt, so that the poll ends.
 //!
 //! If handlers run concurrently, each partition has a *queue* of the records that they have yet to finish. A partition
-//! is *throttled* if it waits for room in its queue, or has discarded its remainder for lack of memory.
+//! is *throttled* if its buffered records wait for room in its queue, or if it has discarded them for lack of memory.
+//! The *prefetcher*, which fetches from other nodes in the background, sends no fetch for such a partition.
 //!
 //! - Whatever the result of a turn, the next one goes to the next partition, also in the next poll. A busy or failing
 //!   partition cannot starve the others. Only a partition whose remainder does not fit in memory keeps its turn.
@@ -183,24 +185,14 @@ impl RoundRobin {
         let handling = context.settings.handling;
         // Reserve memory for the remainder, if the turn has left one. Whether it fits decides whose turn is next.
         let next_turn = self.partition_fetcher.remainders().reserve(context.state_mut(index), handling);
+        // A buffered result or a throttle stops the prefetcher's fetches, and the turn may have removed either.
         if had_buffered || was_throttled {
             context.update_prefetcher(index);
         }
         match result {
             Ok(TurnOutcome::Idle) => Ok(TurnOutcome::Idle),
             Ok(outcome) => {
-                let state = context.state_mut(index);
-                state.stop_listening_to_appends();
-                state.prefetch.retry_at = None;
-                let has_no_room = matches!(outcome, TurnOutcome::NoRoom);
-                // Records are left over only if the turn has reached a limit or the poll's bound.
-                if has_no_room || state.prefetch.has_remainder() {
-                    collector.finish();
-                }
-                // A partition for which this poll had no room has returned nothing, so it is first in the next poll.
-                let keeps_turn = has_no_room || next_turn == NextTurn::SamePartition;
-                let next_index = if keeps_turn { index } else { index + 1 };
-                context.assignment_mut().set_next_fetch_index(next_index);
+                end_active_turn(context, index, &outcome, next_turn, collector);
                 Ok(outcome)
             }
             Err(error) if collector.is_empty() => {
@@ -209,8 +201,10 @@ impl RoundRobin {
             }
             Err(error) => {
                 // Return the records so far, and start the next poll at this partition. An error of the local log need
-                // not be kept, because the next read meets it again, with current details.
-                if had_buffered || read::is_store_error(context.state(index), &error) {
+                // not be kept, because the next read meets it again, with current details. An error of another node
+                // arrives as the buffered result, which the turn has taken.
+                let must_keep_error = had_buffered || read::is_store_error(context.state(index), &error);
+                if must_keep_error {
                     put_back_error(context, index, error);
                 }
                 context.assignment_mut().set_next_fetch_index(index);
@@ -247,7 +241,7 @@ impl RoundRobin {
         }
     }
 
-    /// Decides whether a partition is read in its turn. Throttles the partition if its queue has no room.
+    /// Decides whether a partition is read in its turn. If its queue has no room, makes it wait for room.
     fn admit(&mut self, context: &mut FetchContext<'_>, index: usize) -> Admission {
         let state = context.state(index);
         if must_not_read(context, state) {
@@ -268,13 +262,12 @@ impl RoundRobin {
         };
         if room.is_exhausted() {
             // The partition becomes ready again when one of its handlers ends.
-            context.state_mut(index).throttle();
+            context.state_mut(index).wait_for_queue_room();
             return Admission::Wait;
         }
         // Reading discarded records again is expensive, so the partitions that need to do it wait for permission, which
         // `permit_repeated_read` gives to one at a time.
-        let has_discarded_records = state.prefetch.is_throttled && state.prefetch.buffered.is_none();
-        if has_discarded_records && context.settings.handling == Handling::Concurrent {
+        if state.prefetch.has_discarded_records() && context.settings.handling == Handling::Concurrent {
             let is_permitted = self.repeated_reads.request(index, context.assignment().revision());
             if !is_permitted {
                 return Admission::Wait;
@@ -319,6 +312,28 @@ fn must_not_read(context: &FetchContext<'_>, state: &TopicPartitionState) -> boo
     let awaits_start =
         state.fetch_position == FetchPosition::Uninitialized || state.start_commit == StartCommit::InFlight;
     state.paused || awaits_revocation || awaits_start
+}
+
+/// Ends a turn that was neither idle nor failed. Decides whether the poll is full, and whose turn is next.
+fn end_active_turn(
+    context: &mut FetchContext<'_>,
+    index: usize,
+    outcome: &TurnOutcome,
+    next_turn: NextTurn,
+    collector: &mut FetchCollector,
+) {
+    let state = context.state_mut(index);
+    state.stop_listening_to_appends();
+    state.prefetch.retry_at = None;
+    let has_no_room = matches!(outcome, TurnOutcome::NoRoom);
+    // Records are left over only if the turn has reached a limit or the poll's bound.
+    if has_no_room || state.prefetch.has_remainder() {
+        collector.finish();
+    }
+    // A partition for which this poll had no room has returned nothing, so it is first in the next poll.
+    let keeps_turn = has_no_room || next_turn == NextTurn::SamePartition;
+    let next_index = if keeps_turn { index } else { index + 1 };
+    context.assignment_mut().set_next_fetch_index(next_index);
 }
 
 /// Records that the poll returns the error of a partition.

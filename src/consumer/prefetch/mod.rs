@@ -3,10 +3,11 @@
 //! In a cluster, the *prefetcher* sends a consumer's requests to other nodes in the background. It sees the consumer's
 //! assignment through the two traits implemented here. It asks each partition for its *demand*, which is a fetch, a
 //! *lookup* of an offset (Kafka: `ListOffsets`) or nothing. It passes the response to `accept_fetch` or
-//! `accept_lookup`, and a later poll takes the buffered result.
+//! `accept_lookup`, and a later poll takes the buffered result. Until then, the demand is `Buffered`. That asks for no
+//! request, but tells the prefetcher how much memory is in use, and whether the partition will soon need a fetch.
 //!
-//! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
-//! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
+//! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is
+//! *withheld*: it is buffered, but returned only after a lookup has confirmed that the node is still the leader.
 
 pub(super) mod background_call;
 pub(super) mod position_validation;
@@ -16,7 +17,7 @@ pub(super) mod remote_lookups;
 use bytes::Bytes;
 
 use super::position::FetchPosition;
-use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
+use super::subscription_state::{Buffered, Prefetch, SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::directory::leader::is_routing_error;
 use crate::directory::local_topics::Target;
@@ -73,34 +74,23 @@ impl AssignedPartition for TopicPartitionState {
                 query,
                 last_served_round: prefetch.last_served_round,
                 can_long_poll: prefetch.can_long_poll,
+                // A fetch from a distant node reads ahead, for several of the consumer's polls. The limit on those
+                // polls is 1 after a seek or pause, and then 2, 4, 8 and so on, so that an early seek discards little.
                 max_polls: 2_u32.saturating_pow(prefetch.sequential_fetches),
             }
         } else if self.is_suspended() {
             Demand::Nothing
         } else {
-            match &prefetch.buffered {
-                Some(Buffered::Ready(Ok(fetched))) => {
-                    let bytes = fetched.records.len();
-                    Demand::Buffered { bytes, is_read_ahead: bytes > max_bytes }
-                }
-                // A remainder is the part of a fetch that exceeded a poll's limits. It counts as 0 bytes, because the
-                // fetcher limits that memory itself, and it should not hold up the other partitions' fetches.
-                Some(Buffered::Remainder(_, later_batches)) => {
-                    let has_more_turns = prefetch.remainder_turns > 1 || later_batches.is_some();
-                    Demand::Buffered { bytes: 0, is_read_ahead: has_more_turns }
-                }
-                Some(_) => Demand::Buffered { bytes: 0, is_read_ahead: false },
-                None => Demand::Nothing,
-            }
+            buffered_demand(prefetch, max_bytes)
         };
         Some((node, demand))
     }
 
     fn lookup_query(&self) -> Option<PartitionQuery<Lookup>> {
         let spec = match (&self.prefetch.buffered, self.fetch_position) {
-            // The error may come from a stale leader, whose log is out of date. This lookup detects that case, because a
-            // node returns the latest offset only after confirming that it is still the leader.
-            (Some(Buffered::UnconfirmedError(_)), _) => OffsetSpec::Latest,
+            // The error may come from a stale leader, whose log is out of date. This lookup detects that case, because
+            // a node returns the latest offset only after confirming that it is still the leader.
+            (Some(Buffered::WithheldError(_)), _) => OffsetSpec::Latest,
             (None, FetchPosition::AwaitingLookup(spec)) => spec,
             _ => return None,
         };
@@ -114,6 +104,7 @@ impl AssignedPartition for TopicPartitionState {
         receive_round: u64,
         now: MonotonicTime,
     ) {
+        // The next fetch may wait on the node for new records, unless this one returned records and left more behind.
         self.prefetch.can_long_poll = true;
         match result {
             Ok(mut fetched) => {
@@ -128,7 +119,8 @@ impl AssignedPartition for TopicPartitionState {
                 }
                 let advanced = self.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
                 if advanced {
-                    self.prefetch.can_long_poll = fetched.next_offset >= fetched.max_offset(isolation);
+                    let is_caught_up = fetched.next_offset >= fetched.max_offset(isolation);
+                    self.prefetch.can_long_poll = is_caught_up;
                     self.prefetch.last_served_round = receive_round;
                     self.prefetch.sequential_fetches = self.prefetch.sequential_fetches.saturating_add(1);
                 }
@@ -156,12 +148,37 @@ impl AssignedPartition for TopicPartitionState {
         };
         match self.prefetch.buffered.take() {
             // The log has since grown to include the fetch position, so the error no longer applies.
-            Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
+            Some(Buffered::WithheldError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
             // The node is still the leader, which confirms the error.
-            Some(Buffered::UnconfirmedError(error)) => self.prefetch.buffered = Some(Buffered::Ready(Err(error))),
+            Some(Buffered::WithheldError(error)) => self.prefetch.buffered = Some(Buffered::Ready(Err(error))),
             // No error was awaiting confirmation, so the lookup was for the offset at which to start fetching.
             _ => self.fetch_position = FetchPosition::At(offset.into()),
         }
+    }
+}
+
+/// Describes the partition's buffered result, if it has one. `max_bytes` is the size of a fetch for one poll.
+///
+/// A result is *read ahead* if it lasts for more than one poll. If it does not, the partition will soon need a fetch.
+/// The prefetcher then postpones its next long poll (a fetch that waits for new records), which it would have to
+/// replace.
+fn buffered_demand(prefetch: &Prefetch, max_bytes: usize) -> Demand {
+    match &prefetch.buffered {
+        Some(Buffered::Ready(Ok(fetched))) => {
+            let bytes = fetched.records.len();
+            Demand::Buffered { bytes, is_read_ahead: bytes > max_bytes }
+        }
+        // A remainder is the part of a fetch that exceeded a poll's limits. It counts as 0 bytes, because the fetcher
+        // limits that memory itself, and it should not hold up the other partitions' fetches.
+        Some(Buffered::Remainder(_, later_batches)) => {
+            // In one *turn*, a partition returns at most one poll's worth of records.
+            let is_read_ahead = prefetch.remainder_turns > 1 || later_batches.is_some();
+            Demand::Buffered { bytes: 0, is_read_ahead }
+        }
+        Some(Buffered::Ready(Err(_)) | Buffered::WithheldError(_)) => {
+            Demand::Buffered { bytes: 0, is_read_ahead: false }
+        }
+        None => Demand::Nothing,
     }
 }
 

@@ -428,6 +428,11 @@ impl QueueHandle {
         self.update(|queue| queue.seek(offset));
     }
 
+    /// Discards all records, like a seek to before the first of them.
+    pub(in crate::consumer) fn discard_all(&self) {
+        self.seek(Offset::ZERO);
+    }
+
     /// Returns the position before the first unfinished record.
     pub(in crate::consumer) fn first_position(&self) -> Option<Position> {
         self.read(PartitionQueue::first_position)
