@@ -9,7 +9,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::client::{ControllerClient, ControllerMode};
+use super::client::{ControllerClient, ControllerMode, Membership};
+use super::standalone::StandaloneController;
 use crate::clock::MonotonicTime;
 use crate::directory::base_components::BaseComponents;
 use crate::directory::local_topics::LocalTopics;
@@ -66,14 +67,39 @@ impl ProducerIdManager {
 
     /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the
     /// controller. In a cluster, the caller must be an application thread that holds no locks.
+    ///
+    /// A partition of a standalone log may already have state for the id. A producer checks for that in each partition
+    /// that it writes to. A caller that makes no such check needs [`Self::allocate_unused`].
     pub(crate) fn allocate(&self, deadline: MonotonicTime) -> Result<ProducerId> {
         self.env.check_open()?;
-        let controller = match self.controller.mode() {
-            ControllerMode::Standalone(controller) => controller,
-            ControllerMode::Cluster(_) => {
-                return self.scheduler.block_on(self.allocate_async(deadline))?;
+        match self.controller.mode() {
+            ControllerMode::Standalone(controller) => self.next_standalone_id(controller),
+            ControllerMode::Cluster(member) => self.scheduler.block_on(self.next_cluster_id(&**member, deadline))?,
+        }
+    }
+
+    /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
+    /// appends to directly, can contain ids that this log never assigned.
+    pub(crate) fn allocate_unused(&self) -> Result<ProducerId> {
+        loop {
+            let id = self.allocate(self.env.api_deadline())?;
+            let is_used = self.controller.imports_partitions() && self.has_producer_state(id);
+            if !is_used {
+                return Ok(id);
             }
-        };
+        }
+    }
+
+    /// Like [`Self::allocate_unused`], but for tasks. In a standalone log it completes on the first poll.
+    pub(crate) async fn allocate_unused_async(&self, deadline: MonotonicTime) -> Result<ProducerId> {
+        match self.controller.mode() {
+            ControllerMode::Standalone(_) => self.allocate_unused(),
+            // A cluster adopts no partitions of other logs, so its ids need no check.
+            ControllerMode::Cluster(member) => self.next_cluster_id(&**member, deadline).await,
+        }
+    }
+
+    fn next_standalone_id(&self, controller: &StandaloneController) -> Result<ProducerId> {
         let mut available = self.available.lock();
         if let Some(id) = available.take() {
             return Ok(id);
@@ -91,9 +117,7 @@ impl ProducerIdManager {
         }
     }
 
-    /// Like [`Self::allocate_unused`], but for tasks. In a standalone log it completes on the first poll.
-    pub(crate) async fn allocate_async(&self, deadline: MonotonicTime) -> Result<ProducerId> {
-        let Some(member) = self.controller.cluster() else { return self.allocate_unused() };
+    async fn next_cluster_id(&self, member: &dyn Membership, deadline: MonotonicTime) -> Result<ProducerId> {
         if let Some(id) = self.try_allocate() {
             return Ok(id);
         }
@@ -127,18 +151,6 @@ impl ProducerIdManager {
         let available = self.available.lock();
         let remaining = available.block.end.saturating_sub(available.block.start);
         remaining < PRODUCER_ID_BLOCK_SIZE / 2
-    }
-
-    /// Returns a new id for which no partition has producer state. Imported partitions, and those that the application
-    /// appends to directly, can contain ids that this log never assigned.
-    pub(crate) fn allocate_unused(&self) -> Result<ProducerId> {
-        loop {
-            let id = self.allocate(self.env.api_deadline())?;
-            let is_used = self.controller.imports_partitions() && self.has_producer_state(id);
-            if !is_used {
-                return Ok(id);
-            }
-        }
     }
 
     /// Returns `true` if any local partition knows the producer.

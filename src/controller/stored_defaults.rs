@@ -93,13 +93,21 @@ impl FormerConfigs {
         name: &str,
         requested: &TopicConfig,
     ) -> Result<Option<Command>> {
+        // Maintenance may not have seen the topic yet. This adds only topics that do not store their defaults, so it
+        // does not bring back a topic that was updated and then forgotten below.
         self.remember(image);
         let Some(topic) = image.topic(name) else { return Ok(None) };
         let mut configs = self.0.lock();
         let Some(former) = configs.get(&topic.id) else { return Ok(None) };
-        let config = former.with_stored_defaults(requested)?;
-        if former.in_effect() == topic.config.in_effect() && config != topic.config.to_description() {
-            return Ok(Some(update_command(topic, config)));
+        let restored = former.with_stored_defaults(requested)?;
+        // `in_effect` gives the values that this release applies, whether or not they are stored. This release already
+        // applies today's defaults to `former`, so storing them makes no difference here. Only a later change does.
+        let is_unchanged = former.in_effect() == topic.config.in_effect();
+        // A configuration also lists which setters were called. `restored` has no such list, and `to_description` drops
+        // it, so that only the settings are compared.
+        let needs_update = restored != topic.config.to_description();
+        if is_unchanged && needs_update {
+            return Ok(Some(update_command(topic, restored)));
         }
         configs.remove(&topic.id);
         Ok(None)

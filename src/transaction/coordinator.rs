@@ -115,7 +115,7 @@ impl TransactionCoordinator {
             match self.runtime.complete(context, &responder).await {
                 // The shard cannot allocate producer ids, so get one and submit the request again.
                 Ok(Reply::NeedsProducerId) => {
-                    let producer_id = self.producer_ids.allocate_async(deadline).await?;
+                    let producer_id = self.producer_ids.allocate_unused_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
                 // Suppose that a producer has written to a partition in epoch 7, but that `__transaction_state` has

@@ -75,7 +75,7 @@ async fn init_idempotent(context: &RequestContext) -> Result<ProducerIdentity> {
     if !may_write_to_any_topic(context) {
         context.authorize(Operation::IdempotentWrite, Resource::Cluster)?;
     }
-    let allocated = context.node().producer_ids().allocate_async(context.deadline()).await;
+    let allocated = context.node().producer_ids().allocate_unused_async(context.deadline()).await;
     let id = allocated.map_err(|_| codes::COORDINATOR_LOAD_IN_PROGRESS)?;
     Ok(ProducerIdentity { id, epoch: ProducerEpoch(0) })
 }

@@ -52,7 +52,8 @@ impl Sequencer {
         }
         if let Self::NeedsId = self {
             let ids = Arc::clone(&context.producer_ids);
-            *self = Self::AllocatingId(context.executor.spawn(async move { ids.allocate_async(deadline).await }));
+            *self =
+                Self::AllocatingId(context.executor.spawn(async move { ids.allocate_unused_async(deadline).await }));
         }
         if let Self::AllocatingId(task) = self {
             match ready!(Pin::new(task).poll(cx)) {
