@@ -29,7 +29,11 @@ impl Partition {
     pub(crate) fn listen(&self, signal: &Arc<Signal>, listener_id: usize) -> ListenerGuard {
         let inner = std::sync::Arc::downgrade(&self.inner);
         // The writer checks for listeners under its lock, so an append that is running now may not signal this one.
-        // Once the lock has been seen free, that append is visible, and every later one sees the listener.
+        // The listening thread must therefore acquire the lock once, which is called the *handshake*. That append is
+        // then visible to it, and every later append sees the listener.
+        //
+        // This call tries the handshake once, without waiting for the writer. If the lock is taken, `signal` keeps the
+        // closure. `Signal::wait` then calls it again, and sleeps only briefly until it has returned `true`.
         let is_writer_idle = move || match inner.upgrade() {
             Some(inner) => inner.writer.try_lock().is_some(),
             None => true,

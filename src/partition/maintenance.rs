@@ -13,11 +13,13 @@ use super::retention::append_times::RecordAges;
 use super::retention::pins::RetentionPin;
 use super::retention::rules::{AgeLimit, DeletedSegment, GroupProgress, SegmentSummary};
 use super::write::quota::{DiskFullHandler, QuotaShare};
+use super::write::writer::Writer;
 use super::{Components, Partition, PartitionHandle, PartitionKind};
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::Offset;
+use crate::util::sync::MutexGuard;
 use crate::util::trace;
 
 /// The work done by one call to [`PartitionHandle::maintain`].
@@ -299,6 +301,7 @@ impl PartitionMaintenance<'_> {
     }
 
     /// Runs [`PartitionHandle::maintain`] with the committed offsets of the consumer groups that retention waits for.
+    /// With [`AgeLimit::Ignore`], retention applies only the size limits.
     pub(crate) fn run_with_group_progress(
         &self,
         now: ClockReading,
@@ -309,37 +312,17 @@ impl PartitionMaintenance<'_> {
         inner.ensure_writable()?;
         let ages = self.update_ages(now)?;
         inner.cleaner.hold_tombstones(progress)?;
+        // Appends check timestamps against a cached time. Discard it, in case the wall clock has moved backwards.
         inner.settings.clear_cached_wall_time();
         let mut report = MaintenanceReport::default();
         if inner.flusher.deadline().is_some_and(|deadline| deadline <= now.monotonic) {
             report.synced = skip_if_disk_full(inner.flusher.flush())?;
         }
 
-        let stored_index_checkpoint = self.checkpoint_active_segment(now.monotonic)?;
-        let mut writer = inner.writer.lock();
-        inner.health.check_writable()?;
-        writer.log.retry_failed_deletes();
-        if stored_index_checkpoint || writer.is_checkpoint_due(now.monotonic) {
-            drop(writer);
-            self.sync_and_checkpoint(now.monotonic, &mut report)?;
-            writer = inner.lock_writer()?;
-            if report.checkpointed {
-                writer.retry_failed_snapshot();
-            }
-        }
-
+        let mut writer = self.checkpoint_if_due(now.monotonic, &mut report)?;
         report.producers_expired = writer.expire_producers(now.monotonic, ages);
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
-        let idle_timeout = writer.config().index_idle_timeout;
-        let is_idle_check_due = writer.log.begin_idle_check(now.monotonic, idle_timeout);
-        // A rebuild blocks appends, so a disk that keeps damaging the files must not cause one at every call.
-        if is_idle_check_due && let Err(error) = writer.log.active_mut().rebuild_damaged_indexes() {
-            trace::warn!(inner.dir, error = &error, "failed to rebuild the damaged indexes of the active segment");
-        }
-        drop(writer);
-        if is_idle_check_due {
-            self.release_idle_segments()?;
-        }
+        self.run_idle_check_if_due(writer, now.monotonic)?;
 
         // Delete nothing until the corruption has been repaired or acknowledged.
         if inner.dir.corruption.rejects_clients() {
@@ -356,6 +339,44 @@ impl PartitionMaintenance<'_> {
         }
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Writes the checkpoints that are due, and retries failed deletions and producer snapshots. The syncs run outside
+    /// the writer lock. Returns with that lock held, because the next tasks need it too.
+    fn checkpoint_if_due(&self, now: MonotonicTime, report: &mut MaintenanceReport) -> Result<MutexGuard<'_, Writer>> {
+        let inner = self.inner;
+        let stored_index_checkpoint = self.checkpoint_active_segment(now)?;
+        let mut writer = inner.writer.lock();
+        inner.health.check_writable()?;
+        writer.log.retry_failed_deletes();
+        let is_due = stored_index_checkpoint || writer.is_checkpoint_due(now);
+        if !is_due {
+            return Ok(writer);
+        }
+        drop(writer);
+
+        self.sync_and_checkpoint(now, report)?;
+        let mut writer = inner.lock_writer()?;
+        if report.checkpointed {
+            writer.retry_failed_snapshot();
+        }
+        Ok(writer)
+    }
+
+    /// Once per `index_idle_timeout`, rebuilds the active segment's indexes if they are damaged, and then releases the
+    /// idle segments outside the writer lock.
+    fn run_idle_check_if_due(&self, mut writer: MutexGuard<'_, Writer>, now: MonotonicTime) -> Result<()> {
+        let idle_timeout = writer.config().index_idle_timeout;
+        let is_due = writer.log.begin_idle_check(now, idle_timeout);
+        if !is_due {
+            return Ok(());
+        }
+        // A rebuild blocks appends, so a disk that keeps damaging the files must not cause one at every call.
+        if let Err(error) = writer.log.active_mut().rebuild_damaged_indexes() {
+            trace::warn!(self.inner.dir, error = &error, "failed to rebuild the damaged indexes of the active segment");
+        }
+        drop(writer);
+        self.release_idle_segments()
     }
 
     /// Syncs the sealed segments and their indexes, checkpoints the offsets, and adds the results to `report`. The
@@ -381,14 +402,15 @@ impl PartitionMaintenance<'_> {
         let inner = self.inner;
         inner.append_times.load(now);
         let writer = inner.lock_writer()?;
-        let is_store_due = inner.append_times.sample_if_due(now);
+        let must_store_append_times = inner.append_times.update_samples(now);
         let uses_ages = writer.uses_ages();
         drop(writer);
-        if uses_ages && is_store_due {
+        if uses_ages && must_store_append_times {
             let _removal = inner.lock_removals()?;
             inner.health.check_writable()?;
             inner.append_times.store(now);
         }
+        // A log stores the current time once for all of its partitions. An unmanaged partition must store its own.
         if uses_ages && inner.dir.kind == PartitionKind::Unmanaged && inner.clock_monitor.is_store_due(now) {
             let _removal = inner.lock_removals()?;
             inner.health.check_writable()?;

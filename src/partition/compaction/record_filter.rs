@@ -98,13 +98,13 @@ pub(super) struct TransactionTracker {
     retained_markers: SortedMap<ProducerId, Offset>,
 }
 
-/// What a pass has done with the data batches before a marker.
+/// What this pass has done with the data batches of the transaction that a marker ends.
 #[derive(Default)]
-struct EndedTransaction {
-    /// Whether the pass has read any. The marker must then outlive the pass.
-    had_data: bool,
-    /// Whether none remains after the pass, so that the next one finds only the marker.
-    is_removed: bool,
+struct TransactionData {
+    /// Whether the pass has read any of them. The marker must then outlive the pass.
+    was_seen: bool,
+    /// Whether any of them remains after the pass. If none does, the next pass finds only the marker.
+    is_retained: bool,
 }
 
 impl TransactionTracker {
@@ -119,11 +119,11 @@ impl TransactionTracker {
         }
     }
 
-    fn end_transaction(&mut self, marker: &BatchHeader) -> EndedTransaction {
-        let Some(producer) = marker.producer_id() else { return EndedTransaction::default() };
-        let had_data = if marker.is_transactional() { self.producers_with_data.remove(&producer) } else { false };
-        let keeps_data = self.producers_with_retained_data.remove(&producer);
-        EndedTransaction { had_data, is_removed: !keeps_data }
+    fn end_transaction(&mut self, marker: &BatchHeader) -> TransactionData {
+        let Some(producer) = marker.producer_id() else { return TransactionData::default() };
+        let was_seen = if marker.is_transactional() { self.producers_with_data.remove(&producer) } else { false };
+        let is_retained = self.producers_with_retained_data.remove(&producer);
+        TransactionData { was_seen, is_retained }
     }
 
     /// Records what becomes of a marker, and returns it if it is removed.
@@ -235,23 +235,27 @@ impl RecordFilter<'_> {
         if_empty: IfEmpty,
     ) -> FilterDecision {
         let header = batch.header();
-        let mut transaction = transactions.end_transaction(header);
-        mutants::inject!(TXN_MARKER_REMOVED_EARLY, transaction.had_data = false);
+        let mut data = transactions.end_transaction(header);
+        mutants::inject!(TXN_MARKER_REMOVED_EARLY, data.was_seen = false);
         let is_abort = matches!(batch.control(), Some(ControlRecord::Abort { .. }));
-        let mut aborted = if is_abort { self.aborted.ended_by(header) } else { None };
-        let mut retention = BatchRetention::Retain;
-        if header.base_offset() < self.map_end {
-            if !transaction.had_data {
-                // As in Kafka, an aborted transaction keeps its index entry until a pass finds none of its batches.
-                aborted = None;
-                retention = self.filter_marker_without_data(header);
+        let index_entry = if is_abort { self.aborted.ended_by(header) } else { None };
+        let is_past_map = header.base_offset() >= self.map_end;
+        // As in Kafka, an aborted transaction keeps its index entry until a pass finds none of its batches.
+        let (retention, aborted) = if is_past_map || data.was_seen {
+            (BatchRetention::Retain, index_entry)
+        } else {
+            (self.filter_marker_without_data(header), None)
+        };
+        let retention = match retention {
+            BatchRetention::Delete => self.filter_empty_batch(header, deferred, if_empty),
+            kept => {
+                // Only the marker is left of the transaction, so a later round can remove it.
+                if !is_past_map && !data.is_retained {
+                    self.defer_marker(header, deferred);
+                }
+                kept
             }
-            if retention == BatchRetention::Delete {
-                retention = self.filter_empty_batch(header, deferred, if_empty);
-            } else if transaction.is_removed {
-                self.defer_marker(header, deferred);
-            }
-        }
+        };
         let removed_marker = transactions.track_marker(header, &retention);
         FilterDecision { retention, aborted, removed_marker }
     }
@@ -401,6 +405,8 @@ impl RecordFilter<'_> {
 ///
 /// A horizon must be replaced if it is later than `new_horizon`, which the batch would get now, by more than the clock
 /// may drift. It was then set while the clock was ahead, or while `delete.retention.ms` was longer.
+///
+/// Here and in the rest of this file, `limited_delete_horizon` treats the horizon `i64::MAX` ("never") as missing.
 fn kept_horizon(header: &BatchHeader, new_horizon: Timestamp) -> Option<Timestamp> {
     let latest = new_horizon + Duration::from_millis(MAX_DRIFT_MS);
     header.limited_delete_horizon().filter(|horizon| *horizon <= latest)

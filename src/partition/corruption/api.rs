@@ -119,8 +119,10 @@ impl PartitionHandle {
 
 // The repairs that truncate or reopen the partition, which a handle cannot do.
 impl Partition {
-    /// Reads a damaged range of a standalone partition again, and returns the error if it is still damaged. If the
-    /// disk could not read the range before but can now, withdraws the finding and replays its batches.
+    /// Reads a damaged range of a standalone partition again, and returns the error if it is still damaged.
+    ///
+    /// If the disk could not read the range before but can now, withdraws the finding and replays its batches. A
+    /// finding of any other kind stays, even if the read succeeds.
     pub(crate) fn recheck_range(&self, range: &CorruptRange) -> Result<()> {
         let result = self.repair().read_range(range);
         if range.reason != Corruption::Unreadable {
@@ -129,12 +131,17 @@ impl Partition {
         // The range may be a *reserved tail*: an unreadable end of the log, whose records recovery could not count.
         // Recovery has then reserved one offset for each byte. If 1000 bytes at offset 50 turn out to hold 10 records,
         // the offsets 60..1050 have no record, and must now become a gap.
-        if let Err(error) = result {
-            let Some(tail) = ReservedTail::of(self, range) else { return Err(error) };
-            tail.resolve_read_error(error)?;
-        } else if ReservedTail::of(self, range).is_some() {
+        match (result, ReservedTail::of(self, range)) {
+            (Ok(()), None) => {}
             // The read has skipped the offsets without a record, as it would skip a gap that compaction has left.
-            self.inner.lock_writer()?.record_gaps()?;
+            (Ok(()), Some(tail)) => {
+                drop(tail);
+                self.inner.lock_writer()?.record_gaps()?;
+            }
+            // If preallocated zeros follow the tail's last batch, the read fails on them although no record is damaged.
+            // In that case this call creates the gap and succeeds. Otherwise it returns the error.
+            (Err(error), Some(tail)) => tail.resolve_read_error(error)?,
+            (Err(error), None) => return Err(error),
         }
         self.corruption().with_state(|state| state.findings.remove_restored(range));
         self.reopen()

@@ -2,6 +2,10 @@
 //!
 //! The producer state and the transaction indexes are derived from the batches. They are *suspect* if some of those
 //! batches were corrupt at the time. A *replay* rebuilds them once the corruption has been repaired or acknowledged.
+//!
+//! A corrupt range needs a repair only if its `was_durable` is set, which means that the log must have its records. The
+//! flag is not set for the lost end of a replica, for example, which may never have been committed and can be
+//! truncated.
 
 use std::io;
 use std::ops::Range;
@@ -22,7 +26,7 @@ use crate::util::{metrics, trace};
 #[derive(Debug)]
 pub(crate) struct CorruptionTracker {
     kind: PartitionKind,
-    /// Whether a partition that reports its losses stays online. The other kinds ignore this.
+    /// Whether an unmanaged or standalone partition stays online despite corruption. The other kinds ignore this.
     policy: CorruptionPolicy,
     /// The label for the corruption metric.
     topic: String,
@@ -81,28 +85,28 @@ impl CorruptionState {
         self.findings.ranges.iter().any(|range| range.was_durable)
     }
 
-    fn needs_replay(&self) -> bool {
+    /// Returns whether a replay is outstanding.
+    fn has_suspect_producer_state(&self) -> bool {
         self.findings.replay_from.is_some()
     }
 
     fn needs_repair(&self) -> bool {
-        self.has_corrupt_durable_data() || self.needs_replay() || self.is_incomplete
+        self.has_corrupt_durable_data() || self.has_suspect_producer_state() || self.is_incomplete
     }
 
     fn rejects_clients(&self, kind: PartitionKind, policy: CorruptionPolicy) -> bool {
         if self.is_incomplete {
             return true;
         }
-        let has_suspect_producer_state = self.needs_replay();
         match kind {
             PartitionKind::Metadata => false,
             PartitionKind::Unmanaged | PartitionKind::Standalone => match policy {
                 CorruptionPolicy::Offline => self.needs_repair(),
-                CorruptionPolicy::Tolerate => has_suspect_producer_state,
+                CorruptionPolicy::Tolerate => self.has_suspect_producer_state(),
             },
             // A replica with suspect state rejects clients until the replay that follows its repair. If no replica has
             // the missing records, that repair cannot happen, so the replica serves clients with the state that it has.
-            PartitionKind::Replica => has_suspect_producer_state && !self.is_beyond_repair(),
+            PartitionKind::Replica => self.has_suspect_producer_state() && !self.is_beyond_repair(),
         }
     }
 
@@ -145,7 +149,8 @@ impl CorruptionTracker {
         }
     }
 
-    /// Returns whether corrupt durable data takes the partition offline.
+    /// Returns whether corrupt durable data takes the partition offline. Only an unmanaged or standalone partition
+    /// reports its losses in this way.
     pub(crate) fn goes_offline(&self) -> bool {
         self.kind.reports_losses() && self.policy == CorruptionPolicy::Offline
     }
@@ -235,8 +240,9 @@ impl CorruptionTracker {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Returns whether the log lacks uploaded records that no other replica can be trusted to have.
+    /// Returns whether the disk lacks records that must be downloaded from the object store.
     pub(crate) fn is_incomplete(&self) -> bool {
+        // An incomplete partition always needs a repair, so the first test only spares a healthy one the lock.
         self.needs_repair() && self.with_state(|state| state.is_incomplete)
     }
 
@@ -251,8 +257,8 @@ impl CorruptionTracker {
         self.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
     }
 
-    /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
-    pub(crate) fn repair_remaining_ranges(&self) {
+    /// Sets `was_durable` on every known corrupt range, so that it is restored from another copy, not truncated.
+    pub(crate) fn mark_all_ranges_for_repair(&self) {
         self.with_state(|state| {
             for range in &mut state.findings.ranges {
                 range.was_durable = true;
@@ -271,7 +277,7 @@ impl CorruptionTracker {
             let ranges = &state.findings.ranges;
             if ranges.is_empty() {
                 // Only the replay can be left, which is the last step of a repair.
-                return RepairProgress { lost_offsets: Vec::new(), is_repairing: state.needs_replay() };
+                return RepairProgress { lost_offsets: Vec::new(), is_repairing: state.has_suspect_producer_state() };
             }
             let lost = ranges.iter().filter(|range| state.awaits_acknowledgement(range));
             let lost_offsets = lost.map(|range| range.offsets.clone()).collect();
@@ -282,7 +288,7 @@ impl CorruptionTracker {
 
     /// Returns whether the producer state and the transaction indexes were derived from a log with corruption.
     pub(crate) fn has_suspect_producer_state(&self) -> bool {
-        self.findings().replay_from.is_some()
+        self.with_state(|state| state.has_suspect_producer_state())
     }
 
     /// Accepts the loss in the segment at `base`, provided that no replica can repair it.

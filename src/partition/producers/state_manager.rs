@@ -243,6 +243,8 @@ impl ProducerStateManager {
         headers: &[BatchHeader],
         indexed: Option<AbortedTransaction>,
     ) -> Result<()> {
+        // After a jump of the wall clock, the true time is only known to lie in a range. An append uses the latest time
+        // in that range, and expiry uses the earliest, so that no producer expires early.
         let now = self.clock_monitor.latest(self.clock.wall());
         let mut position = 0_usize;
         let mut producers = self.producers.lock();
@@ -264,16 +266,19 @@ impl ProducerStateManager {
     ///
     /// The first regular check waits for a whole interval, so that producers can finish their retries after a start. If
     /// every process exits sooner than that, no producer would ever expire. A process therefore also runs one catch-up
-    /// check, as soon as it has appended something. That check does not count the time since the previous process
-    /// stopped, because a new reading of the wall clock is not trusted at once.
+    /// check, as soon as it has appended something. Both kinds of check apply the same rule.
     pub(crate) fn expire(&mut self, now: MonotonicTime, ages: RecordAges<'_>, expiration: Duration) -> usize {
         let Some(check) = self.due_expiration_check(now, expiration) else { return 0 };
         self.catch_up_check_after = None;
         if check == ExpirationCheck::Regular {
             self.last_expiration_check = now;
         }
-        let old_end = ages.end_of_age(expiration);
-        let expired = self.producers.lock().expire(ages.wall().earliest, expiration, old_end);
+        // The batches below this offset are known to have been appended at least `expiration` ago.
+        let old_batches_end = ages.end_of_age(expiration);
+        // A new reading of the wall clock is not trusted at once, so this is the earliest time that it can be now. Soon
+        // after a start, it does not include the time since the previous process stopped.
+        let earliest_now = ages.wall().earliest;
+        let expired = self.producers.lock().expire(earliest_now, expiration, old_batches_end);
         if expired > 0 {
             self.last_expiry = Some(Expiry { at: now, remembered: self.remembered_time(expiration) });
         }

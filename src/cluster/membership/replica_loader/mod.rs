@@ -861,7 +861,7 @@ impl ReplicaLoader {
             Refetch::FromZero => opened.truncate_fully_and_start_at(Offset::ZERO)?,
             Refetch::FromCorruption(offset) => opened.truncate_at_corruption(offset)?,
         }
-        opened.corruption().repair_remaining_ranges();
+        opened.corruption().mark_all_ranges_for_repair();
         opened.maintenance().stage_checkpoints()?;
         // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = self.state.incomplete.contains(&request.id()) || self.withheld.contains_key(&request.id());
@@ -907,7 +907,7 @@ impl ReplicaLoader {
     /// makes the leader's response discard it.
     fn lower_horizon_after_loss(&self, request: &PartitionToOpen<'_>, partition: &Partition) -> Result<()> {
         if partition.repair().has_lost_compacted_tail() && self.has_other_complete_replica(request) {
-            let intact_end = partition.recovery().first_corrupt_offset().unwrap_or_else(|| partition.log_end_offset());
+            let intact_end = partition.recovery().lost_end_start().unwrap_or_else(|| partition.log_end_offset());
             partition.replication().lower_tombstone_horizon(intact_end)?;
         }
         Ok(())
@@ -932,7 +932,7 @@ impl ReplicaLoader {
         if report.corrupt_ranges.iter().any(|range| range.reason == Corruption::Unreadable) {
             return Refetch::Nothing;
         }
-        if let Some(offset) = report.first_corrupt_offset() {
+        if let Some(offset) = report.lost_end_start() {
             return Refetch::FromCorruption(offset);
         }
         let is_locally_empty = partition.log_state().local_log_start == partition.log_end_offset();

@@ -96,7 +96,7 @@ impl ReplicaHealth<'_> {
             LogAction::TruncateAt(offset) => self.core.partition.truncate_at_corruption(offset)?,
             LogAction::Discard => self.core.partition.discard_log()?,
         }
-        self.core.partition.corruption().repair_remaining_ranges();
+        self.core.partition.corruption().mark_all_ranges_for_repair();
         let mut state = self.core.state.lock();
         state.role = Role::Inactive;
         state.assignment = None;
@@ -118,7 +118,7 @@ impl ReplicaHealth<'_> {
         if should_discard {
             return if has_leader { LogAction::Discard } else { LogAction::KeepWithoutLeader };
         }
-        match report.first_corrupt_offset() {
+        match report.lost_end_start() {
             Some(offset) if has_leader => LogAction::TruncateAt(offset),
             _ => LogAction::Keep,
         }

@@ -141,7 +141,7 @@ impl CopyDownloader<'_> {
     /// until a download has filled the offsets in between.
     pub(crate) fn expect_uploaded_records(&self, manifest: &Manifest) -> Result<()> {
         self.extend_to(manifest, self.partition.log_end_offset())?;
-        self.partition.corruption().repair_remaining_ranges();
+        self.partition.corruption().mark_all_ranges_for_repair();
         self.partition.corruption().mark_incomplete();
         self.partition.inner.published.notify();
         let _writer = self.partition.inner.lock_writer()?;
