@@ -7,10 +7,10 @@
 //! ```text
 //!  first    8  offset below which the log is synced
 //!  second  ..  string with the boot id, empty if unknown
-//!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
+//!           4  count of segments; for each: 8 base offset, 8 size (see `ExpectedSize` for the values 0 and 1)
 //!           8  log start offset, which stands in for a lost or outdated checkpoint
 //!           8  lowest base offset of the segments that were written entirely in this boot
-//!           1  1 if the last listed segment and all later ones end where the next one begins, or 0 if that is unknown
+//!           1  0 if the list was retracted (see below), otherwise 1
 //! ```
 //!
 //! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
@@ -25,7 +25,7 @@
 //! An outdated file has no sizes for the newest segments. Suppose that it lists segment 100 as the active one, while
 //! the directory also has segment 200, and the records of segment 100 end at 180. Offsets 180..200 may have been lost,
 //! or compaction may have removed them. The last byte tells the two cases apart, because a retraction sets it to 0
-//! before compaction replaces a segment (see [`NewerSegments`]).
+//! before compaction replaces a segment (see [`ListState`]).
 //!
 //! A power loss during an overwrite can destroy the whole list. In a log that may have gaps, every lost segment would
 //! then look like a gap. Such a log therefore replaces the file atomically instead (see [`UpdateMethod`]).
@@ -76,32 +76,52 @@ pub(crate) struct Inventory {
     /// The offset from which the segments were written entirely in the boot `boot_id`. The earlier segments existed
     /// before that boot, and so may have gone through a power loss.
     boot_start: Offset,
-    pub(crate) newer_segments: NewerSegments,
+    pub(crate) list_state: ListState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ListedSegment {
     base: Offset,
-    /// The size in bytes that the file must at least have.
+    /// The size as it is stored. [`Self::expected_size`] interprets it.
     size: u64,
 }
 
 impl ListedSegment {
-    /// The size of a segment that is active or about to be replaced. Its file may have any size, or be missing.
+    /// The stored form of [`ExpectedSize::Any`].
     const ANY_SIZE: u64 = 0;
-    /// The placeholder size that [`InventoryWriter::expect_merge`] gives to the output of a Kafka broker's interrupted
-    /// compaction. No batch is this small, so it cannot be a real size.
+    /// The stored form of [`ExpectedSize::Merging`]. No batch is this small, so it cannot be a real size.
     const MERGING_SIZE: u64 = 1;
+
+    const fn expected_size(self) -> ExpectedSize {
+        match self.size {
+            Self::ANY_SIZE => ExpectedSize::Any,
+            Self::MERGING_SIZE => ExpectedSize::Merging,
+            size => ExpectedSize::Bytes(size),
+        }
+    }
 }
 
-/// What is known about the segments that were sealed after the inventory was written.
+/// What the inventory expects of a segment's file.
+#[derive(Clone, Copy)]
+enum ExpectedSize {
+    /// The file may have any size, or be missing. The segment is active, empty, about to be replaced, or not listed.
+    Any,
+    /// The file must not be empty or missing. It is the output of a Kafka broker's interrupted compaction, whose source
+    /// segments recovery has begun to remove (see [`InventoryWriter::expect_merge`]).
+    Merging,
+    /// The file must have at least this many bytes.
+    Bytes(u64),
+}
+
+/// Whether segments may have been changed on purpose since the list was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum NewerSegments {
-    /// The file is missing or was retracted. A retraction precedes every deliberate offset gap.
+pub(crate) enum ListState {
+    /// They may have, so a gap after a newer segment can be deliberate. A retraction precedes every such gap.
     #[default]
-    MayHaveGaps,
-    /// Each must end at the base offset of the next one. A gap means that data was lost.
-    Contiguous,
+    RetractedOrMissing,
+    /// They have not. The last listed segment and all later ones must therefore end where the next one begins, even if
+    /// compaction has left gaps among the older segments.
+    Recorded,
 }
 
 /// How a new list of segments replaces the stored one.
@@ -128,7 +148,7 @@ pub(crate) fn inventory_for_copy(
     log_start: Offset,
     synced_offset: Offset,
 ) -> (&'static str, Vec<u8>) {
-    let inventory = Inventory::new(segments, log_start, synced_offset, NewerSegments::Contiguous);
+    let inventory = Inventory::new(segments, log_start, synced_offset, ListState::Recorded);
     (FILE_NAME, inventory.encode(|size| size).concat())
 }
 
@@ -171,22 +191,25 @@ impl Inventory {
 
     /// Returns whether the list of segments is missing, or was written by a retraction and so may be out of date.
     pub(super) fn is_retracted_or_missing(&self) -> bool {
-        self.newer_segments == NewerSegments::MayHaveGaps
+        self.list_state == ListState::RetractedOrMissing
     }
 
-    /// Returns whether the inventory has a size for the segment at `base`, and that size is below `len` bytes.
+    /// Returns whether the inventory has a size for the segment at `base`, and that size is below `len` bytes. Recovery
+    /// examines such a segment, because a Kafka broker may have merged later segments into it.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
-        match self.listed_size(base) {
-            ListedSegment::ANY_SIZE => false,
-            size => size < len,
+        match self.expected_size(base) {
+            ExpectedSize::Any => false,
+            // This holds for any file with a batch, so a recovery that was interrupted examines the segment again.
+            ExpectedSize::Merging => ListedSegment::MERGING_SIZE < len,
+            ExpectedSize::Bytes(size) => size < len,
         }
     }
 
     /// Returns whether the inventory has a size for the segment at `base`, and that size is not `len` bytes.
     pub(crate) fn has_other_size(&self, base: Offset, len: u64) -> bool {
-        match self.listed_size(base) {
-            ListedSegment::ANY_SIZE | ListedSegment::MERGING_SIZE => false,
-            size => size != len,
+        match self.expected_size(base) {
+            ExpectedSize::Any | ExpectedSize::Merging => false,
+            ExpectedSize::Bytes(size) => size != len,
         }
     }
 
@@ -208,8 +231,8 @@ impl Inventory {
         !self.is_retracted_or_missing() && sealed.contains(&ListedSegment { base, size: len })
     }
 
-    fn listed_size(&self, base: Offset) -> u64 {
-        self.index_of(base).map_or(ListedSegment::ANY_SIZE, |index| self.segments[index].size)
+    fn expected_size(&self, base: Offset) -> ExpectedSize {
+        self.index_of(base).map_or(ExpectedSize::Any, |index| self.segments[index].expected_size())
     }
 
     fn set_size(&mut self, base: Offset, size: u64) {
@@ -266,24 +289,24 @@ impl Inventory {
             let is_expected = expected.start < next.base && next.base <= expected.end;
             let file = files.binary_search_by_key(&listed.base, |(base, _)| *base);
             let file_size = file.map_or(0, |index| files[index].1);
-            if is_expected && file_size < listed.size {
+            let is_too_short = match listed.expected_size() {
+                ExpectedSize::Any => false,
+                ExpectedSize::Merging => file_size == 0,
+                ExpectedSize::Bytes(size) => file_size < size,
+            };
+            if is_expected && is_too_short {
                 incomplete.push(listed.base..next.base);
             }
         }
         incomplete
     }
 
-    pub(crate) fn new(
-        segments: Vec<(Offset, u64)>,
-        log_start: Offset,
-        synced: Offset,
-        newer_segments: NewerSegments,
-    ) -> Self {
+    pub(crate) fn new(segments: Vec<(Offset, u64)>, log_start: Offset, synced: Offset, list_state: ListState) -> Self {
         let mut segments: Vec<_> = segments.into_iter().map(|(base, size)| ListedSegment { base, size }).collect();
         if let Some(active) = segments.last_mut() {
             active.size = ListedSegment::ANY_SIZE;
         }
-        Self { synced_offset: Some(synced), segments, log_start, newer_segments, ..Self::default() }
+        Self { synced_offset: Some(synced), segments, log_start, list_state, ..Self::default() }
     }
 
     fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
@@ -297,8 +320,8 @@ impl Inventory {
         }
         inventory.log_start = read_offset(&mut reader)?;
         inventory.boot_start = read_offset(&mut reader)?;
-        let are_contiguous = reader.flag("the contiguity of newer segments")?;
-        inventory.newer_segments = if are_contiguous { NewerSegments::Contiguous } else { NewerSegments::MayHaveGaps };
+        let is_recorded = reader.flag("the contiguity of newer segments")?;
+        inventory.list_state = if is_recorded { ListState::Recorded } else { ListState::RetractedOrMissing };
         Ok(inventory)
     }
 
@@ -317,14 +340,15 @@ impl Inventory {
         }
         bytes.extend(self.log_start.0.to_be_bytes());
         bytes.extend(self.boot_start.0.to_be_bytes());
-        bytes.push(u8::from(self.newer_segments == NewerSegments::Contiguous));
+        bytes.push(u8::from(self.list_state == ListState::Recorded));
         let overhead = FIRST_FRAME_BYTES + framed::HEADER_BYTES;
         bytes.resize(pad(overhead + bytes.len()) - overhead, 0);
         [first_frame(self.synced_offset()), framed::frame(VERSION, &bytes)]
     }
 }
 
-/// How far the log is known to be synced. A retraction resets both offsets.
+/// How far the log is known to be synced. A retraction sets `latest` to the offset that it writes, which may be lower,
+/// and `durable` to zero.
 #[derive(Debug, Default)]
 struct SyncedOffsets {
     /// The highest synced offset that the partition has reported. The file lacks it if a write has failed.
@@ -374,7 +398,7 @@ impl InventoryWriter {
     ) {
         let mut offsets = self.offsets.lock();
         offsets.latest = synced.max(offsets.latest);
-        let inventory = self.with_boot(Inventory::new(segments, log_start, offsets.latest, NewerSegments::Contiguous));
+        let inventory = self.with_boot(Inventory::new(segments, log_start, offsets.latest, ListState::Recorded));
         if stored == Some(&inventory) {
             return;
         }
@@ -448,7 +472,7 @@ impl InventoryWriter {
     /// removal of the other segments is interrupted, the next recovery therefore examines it again.
     pub(crate) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
         let mut inventory = Inventory::read(&*self.storage, &self.directory)?;
-        inventory.newer_segments = NewerSegments::MayHaveGaps;
+        inventory.list_state = ListState::RetractedOrMissing;
         inventory.segments.retain(|segment| !is_replaced(segment.base));
         // The placeholder would make an empty segment look truncated.
         inventory.set_size(base, if len == 0 { ListedSegment::ANY_SIZE } else { ListedSegment::MERGING_SIZE });
@@ -523,7 +547,7 @@ impl InventoryWriter {
 
     /// Returns an inventory that expects neither a log start offset nor anything of newer segments.
     fn retracted(&self, segments: Vec<(Offset, u64)>, synced: Offset) -> Inventory {
-        self.with_boot(Inventory::new(segments, Offset::ZERO, synced, NewerSegments::MayHaveGaps))
+        self.with_boot(Inventory::new(segments, Offset::ZERO, synced, ListState::RetractedOrMissing))
     }
 
     fn with_boot(&self, inventory: Inventory) -> Inventory {
@@ -604,7 +628,7 @@ mod tests {
             segments: vec![ListedSegment { base: Offset(2), size: 3 }],
             log_start: Offset(4),
             boot_start: Offset(5),
-            newer_segments: NewerSegments::Contiguous,
+            list_state: ListState::Recorded,
         };
         assert_eq!(Inventory::decode_segments(&hex(second)).as_ref(), Ok(&listed));
         let synced = Inventory { synced_offset: Some(Offset(6)), ..listed };

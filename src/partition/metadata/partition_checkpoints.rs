@@ -35,31 +35,41 @@ pub(super) enum CheckpointOwner {
     Log(Arc<OffsetCheckpoints>),
 }
 
+/// Who used the partition's directory before this open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PreviousUse {
+    /// An unmanaged partition, whose `.lock` file is still there. This lasts until a log has saved that partition's
+    /// offsets and removed its files.
+    Unmanaged,
+    /// A log, or nobody. The directory had no `.lock` file.
+    LogOrNone,
+}
+
 /// Reads and writes one partition's checkpoints, wherever their owner keeps them.
 #[derive(Debug)]
 pub(crate) struct PartitionCheckpoints {
     files: Arc<DirFiles>,
     kind: PartitionKind,
     owner: CheckpointOwner,
-    /// Whether the directory already had its own `.lock` file when it was opened.
-    had_lock_file: bool,
+    previous_use: PreviousUse,
 }
 
 impl PartitionCheckpoints {
+    /// `had_lock_file` tells whether the directory had its own `.lock` file before this open.
     pub(super) fn new(files: &Arc<DirFiles>, kind: PartitionKind, owner: CheckpointOwner, had_lock_file: bool) -> Self {
-        Self { files: Arc::clone(files), kind, owner, had_lock_file }
+        let previous_use = if had_lock_file { PreviousUse::Unmanaged } else { PreviousUse::LogOrNone };
+        Self { files: Arc::clone(files), kind, owner, previous_use }
     }
 
-    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened without a
-    /// log.
+    /// Returns whether this open found the files of an earlier, unmanaged open.
     pub(crate) const fn has_unmanaged_files(&self) -> bool {
-        self.had_lock_file
+        matches!(self.previous_use, PreviousUse::Unmanaged)
     }
 
     /// Removes the local checkpoints and then the lock file left by an unmanaged open. The log must have saved the
     /// offsets first.
     pub(crate) fn remove_unmanaged_files(&self) -> Result<()> {
-        if !self.had_lock_file {
+        if !self.has_unmanaged_files() {
             return Ok(());
         }
         for kind in CheckpointKind::ALL {
@@ -89,7 +99,7 @@ impl PartitionCheckpoints {
     /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
     fn read(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
         let name = kind.file_name();
-        if self.may_have_own_files()
+        if self.reads_own_files()
             && let Some(offsets) = kind.read(&*self.files.storage, &self.files.join(name))?
         {
             return Ok(local_entry(&offsets, &self.files.name));
@@ -107,7 +117,7 @@ impl PartitionCheckpoints {
     /// Returns those of the partition's own checkpoints that are corrupt.
     pub(crate) fn corrupt_own_files(&self) -> Vec<CheckpointKind> {
         let mut corrupt = Vec::new();
-        if !self.may_have_own_files() {
+        if !self.reads_own_files() {
             return corrupt;
         }
         for kind in CheckpointKind::ALL {
@@ -193,14 +203,15 @@ impl PartitionCheckpoints {
     /// Returns whether the last shutdown was clean, and durably removes the local clean-shutdown file.
     pub(crate) fn take_clean_shutdown_file(&self) -> Result<bool> {
         let local_path = self.files.join(clean_shutdown_file::NAME);
-        if self.had_lock_file {
-            // The partition was last opened without a log, so the log's clean shutdown says nothing about it.
-            return clean_shutdown_file::remove(&*self.files.storage, &local_path);
-        }
-        match &self.owner {
-            CheckpointOwner::Log(checkpoints) => Ok(checkpoints.had_clean_shutdown(&self.files.name)),
-            CheckpointOwner::Partition => {
-                // An enclosing log may have been the last to use the partition, so that log's file counts too.
+        match (&self.owner, self.previous_use) {
+            // A log's clean shutdown says nothing about a partition that was opened without it.
+            (_, PreviousUse::Unmanaged) => clean_shutdown_file::remove(&*self.files.storage, &local_path),
+            (CheckpointOwner::Log(checkpoints), PreviousUse::LogOrNone) => {
+                Ok(checkpoints.had_clean_shutdown(&self.files.name))
+            }
+            (CheckpointOwner::Partition, PreviousUse::LogOrNone) => {
+                // The partition is unmanaged now, but an enclosing log may have used it last. That log's file therefore
+                // counts too.
                 let parent_has_file = match self.parent_path(clean_shutdown_file::NAME) {
                     Some(path) => file_exists(&*self.files.storage, &path),
                     None => Ok(false),
@@ -251,8 +262,12 @@ impl PartitionCheckpoints {
         enclosing_log(&self.files.path).map(|parent| parent.join(name))
     }
 
-    fn may_have_own_files(&self) -> bool {
-        self.kind == PartitionKind::Unmanaged || self.had_lock_file
+    /// Returns whether checkpoints in the partition's own directory count.
+    const fn reads_own_files(&self) -> bool {
+        match (&self.owner, self.previous_use) {
+            (CheckpointOwner::Partition, _) | (CheckpointOwner::Log(_), PreviousUse::Unmanaged) => true,
+            (CheckpointOwner::Log(_), PreviousUse::LogOrNone) => false,
+        }
     }
 }
 

@@ -161,15 +161,16 @@ impl MetadataStore {
         }
     }
 
-    /// Returns the epoch for a leader append at `start`, after checkpointing it if necessary.
+    /// Returns the epoch for a leader append at `start`. If it is not the latest entry of the leader epochs yet, adds
+    /// and checkpoints it.
     #[inline]
     pub(crate) fn ensure_epoch(&mut self, start: Offset) -> Result<LeaderEpoch> {
         let epoch = self.current.epoch;
-        let is_checkpointed = match self.current.epochs.entries().last() {
+        let is_latest_entry = match self.current.epochs.entries().last() {
             Some(&(latest, latest_start)) => latest == epoch && latest_start <= start,
             None => false,
         };
-        if !is_checkpointed {
+        if !is_latest_entry {
             let mut epochs = self.current.epochs.clone();
             epochs.assign(epoch, start);
             self.replace_epochs(epochs)?;
@@ -271,7 +272,8 @@ impl MetadataStore {
     /// Like [`Self::replace_epochs`], for a change that affects only epochs without records.
     ///
     /// A replica with a full disk must still be able to lead and follow, so that its records can be read and deleted.
-    /// It therefore defers the checkpoint until the next append. Losing the change in a crash before that is harmless.
+    /// It therefore defers the checkpoint until the next append, when the writer's `write_batches` stores it ahead of
+    /// the batches. Losing the change in a crash before that is harmless.
     fn replace_empty_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         match self.replace_epochs(epochs.clone()) {
             Err(error) if self.dir.kind == PartitionKind::Replica && left_unchanged(&error) => {

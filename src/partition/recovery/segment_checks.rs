@@ -1,15 +1,14 @@
 //! Compares the segments with the expected log and with the earlier findings, and updates the findings in memory.
 //!
 //! These checks find what a scan of the batches cannot: a sealed segment that is short or overlaps the next one, and a
-//! corrupt range that has been restored. They use the *inventory*, the file that lists the segments and their sizes. A
-//! sealed segment is *unrecorded* if it is newer than the inventory, or has another size than the inventory says.
+//! corrupt range that has been restored. They use the *inventory*, the file that lists the segments and their sizes.
 
 use std::cmp::Ordering;
 
 use super::report::CorruptRange;
 use super::scan::RecoveringLog;
 use crate::error::{Corruption, Error, Result};
-use crate::partition::metadata::inventory::{Inventory, NewerSegments};
+use crate::partition::metadata::inventory::{Inventory, ListState};
 use crate::segment::{Decoding, ReadBounds, Segment};
 use crate::types::Offset;
 
@@ -70,15 +69,20 @@ pub(super) fn mark_incomplete_segments(log: &RecoveringLog<'_>) {
 
 /// Returns whether only its offsets can reveal that the sealed segment at `base` has lost its last records.
 fn must_check_end(log: &RecoveringLog<'_>, inventory: &Inventory, base: Offset) -> bool {
-    let is_unrecorded = log.expected.unrecorded_segments.contains(&base);
-    // In a log that has never had gaps, a read would notice the missing offsets. But retention and searches by
-    // timestamp can pass over a segment without reading it, so its end is checked now. The metadata log, which never
-    // has an inventory, uses neither of the two.
-    let is_any_gap_a_loss = !log.expected.has_had_gaps && log.dir.inventory.is_some();
+    if log.expected.must_reach_next.contains(&base) {
+        return true;
+    }
     match inventory.newer_segments {
-        NewerSegments::Contiguous => is_unrecorded,
-        // The inventory is missing, or was rewritten before a deliberate change, so it may not list every segment.
-        NewerSegments::MayHaveGaps => is_unrecorded || is_any_gap_a_loss,
+        // The inventory has the size of every other sealed segment, so `check_known_ranges` has found the short ones.
+        NewerSegments::Contiguous => false,
+        // The inventory is missing, or was rewritten before a deliberate change, so it may lack this segment's size.
+        NewerSegments::MayHaveGaps => {
+            // An early end proves a loss only in a log that has never had gaps. A read would notice that loss, but
+            // retention and searches by timestamp can pass over a segment without reading it. The metadata log, which
+            // never keeps an inventory, uses neither of the two.
+            let is_metadata_log = log.dir.inventory.is_none();
+            !log.expected.has_had_gaps && !is_metadata_log
+        }
     }
 }
 
@@ -106,11 +110,13 @@ fn report_overlap(log: &RecoveringLog<'_>, segment: &Segment, end: Offset) -> Re
     Ok(())
 }
 
-/// Returns whether a previously corrupt range has no corruption, and at least one batch has returned.
+/// Returns whether a previously corrupt range has no corruption, and at least one batch or its missing file has
+/// returned.
 fn is_restored(log: &RecoveringLog<'_>, range: &CorruptRange) -> Result<bool> {
     let mut segments = log.segments.iter().peekable();
     let mut offset = range.offsets.start;
     let mut has_batches = false;
+    let mut has_file = false;
     while let Some(segment) = segments.next() {
         let next_base_offset = segments.peek().map(|next| next.base_offset());
         let up_to = range.offsets.end;
@@ -121,11 +127,7 @@ fn is_restored(log: &RecoveringLog<'_>, range: &CorruptRange) -> Result<bool> {
             contiguous: !log.expected.has_had_gaps,
             ..ReadBounds::default()
         };
-        // Compaction may have removed all of the segment's batches above the log start offset, so that the reads below
-        // find none. A file that has grown beyond the position of the missing data then counts as a returned batch.
-        if range.segment() == Some(segment.base_offset()) && range.offsets.start <= log.log_start {
-            has_batches |= range.is_missing() && segment.size() > range.position;
-        }
+        has_file |= has_missing_file_returned(range, segment, log.log_start);
         let end_in_segment = up_to.min(next_base_offset.unwrap_or(Offset::MAX));
         while offset < end_in_segment {
             match segment.reader().read_with(offset, READ_BYTES, &bounds, Decoding::ChecksumOnly) {
@@ -138,5 +140,15 @@ fn is_restored(log: &RecoveringLog<'_>, range: &CorruptRange) -> Result<bool> {
             }
         }
     }
-    Ok(has_batches)
+    Ok(has_batches || has_file)
+}
+
+/// Returns whether `range` describes data that was missing from `segment` at the start of the log, and the file has
+/// since grown beyond the position of that data.
+///
+/// Reads cannot always show this, because compaction may have removed all of the segment's batches above `log_start`.
+fn has_missing_file_returned(range: &CorruptRange, segment: &Segment, log_start: Offset) -> bool {
+    let is_from_segment = range.segment() == Some(segment.base_offset());
+    let is_at_log_start = range.offsets.start <= log_start;
+    is_from_segment && is_at_log_start && range.is_missing() && segment.size() > range.position
 }

@@ -13,7 +13,7 @@ use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::kind::PartitionKind;
 use crate::partition::metadata::flags::PartitionFlags;
-use crate::partition::metadata::inventory::{Inventory, NewerSegments};
+use crate::partition::metadata::inventory::{Inventory, ListState};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_checkpoints::CheckpointedOffsets;
@@ -125,7 +125,7 @@ fn files(bases: &[u64]) -> Vec<(Offset, u64)> {
 }
 
 fn inventory(bases: &[u64], synced: u64) -> Inventory {
-    Inventory::new(files(bases), Offset::ZERO, Offset(synced), NewerSegments::Contiguous)
+    Inventory::new(files(bases), Offset::ZERO, Offset(synced), ListState::Recorded)
 }
 
 fn epochs_from(start: u64) -> LeaderEpochCache {
