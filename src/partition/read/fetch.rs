@@ -461,7 +461,8 @@ impl FetchSplitter {
                 self.next_batch += 1;
                 continue;
             }
-            // The loop stays at this batch until all of its records have been moved, and `move_records` returns `None`.
+            // `move_records` removes the records that it moves from the batch in `rest`, so the next call continues
+            // after them. The loop stays at this batch until no record is left to move, and the result is `None`.
             let moved = self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches);
             let Some((count, last_offset)) = moved else {
                 self.next_batch += 1;
@@ -781,27 +782,30 @@ impl PartitionHandle {
         let deadline = start.after(options.max_wait);
         loop {
             let ready = || self.is_ready_to_read(offset, options);
-            let mut flush_is_due = false;
-            // Runs before each sleep. Returns the duration of the sleep, or `None` to end the wait.
-            let remaining = || {
+            let mut last_step = WaitStep::TimedOut;
+            // Returns the duration of the sleep, or `None` to end the wait.
+            let before_sleep = || {
                 self.flusher().expedite_flush();
                 // Real time counts too, because a test's clock may stand still.
                 let waited = SystemClock.monotonic().since(real_start).min(options.max_wait);
                 let now = self.inner.clock.monotonic().max(start.after(waited));
-                let flush_at = self.flush_deadline();
-                flush_is_due = flush_at.is_some_and(|flush_at| flush_at <= now);
-                let wake_at = flush_at.map_or(deadline, |flush_at| flush_at.min(deadline));
-                let timeout = wake_at.since(now);
-                if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
+                last_step = WaitStep::at(now, deadline, self.flush_deadline());
+                match last_step {
+                    WaitStep::Sleep(timeout) => Some(timeout),
+                    WaitStep::Flush | WaitStep::TimedOut => None,
+                }
             };
             // An append that already holds the writer lock may not notify this waiter, so the wait can rely on
             // notifications only once it has seen that lock free.
             let try_handshake = || self.inner.writer.try_lock().is_some();
-            let is_ready = self.inner.published.changed().wait_until(try_handshake, ready, remaining);
-            if is_ready || !flush_is_due {
+            let is_ready = self.inner.published.changed().wait_until(try_handshake, ready, before_sleep);
+            if is_ready {
                 return Ok(());
             }
-            self.inner.flusher.flush()?;
+            match last_step {
+                WaitStep::Flush => self.inner.flusher.flush()?,
+                WaitStep::Sleep(_) | WaitStep::TimedOut => return Ok(()),
+            }
         }
     }
 
@@ -817,6 +821,28 @@ impl PartitionHandle {
         let in_range = view.local_log_start <= offset && offset <= offsets.log_end;
         let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_failed();
         options.max_offset(offsets) > offset || !in_range || has_stopped
+    }
+}
+
+/// What a read that has found no data does next.
+#[derive(Clone, Copy)]
+enum WaitStep {
+    /// Sleep until a notification arrives, for at most this long.
+    Sleep(Duration),
+    /// Flush the unsynced records on this thread, and then wait again.
+    Flush,
+    TimedOut,
+}
+
+impl WaitStep {
+    /// `deadline` is the end of the wait, and `flush_at` is the time at which the next flush is due.
+    fn at(now: MonotonicTime, deadline: MonotonicTime, flush_at: Option<MonotonicTime>) -> Self {
+        if flush_at.is_some_and(|flush_at| flush_at <= now) {
+            return Self::Flush;
+        }
+        let wake_at = flush_at.map_or(deadline, |flush_at| flush_at.min(deadline));
+        let timeout = wake_at.since(now);
+        if timeout.is_zero() { Self::TimedOut } else { Self::Sleep(timeout) }
     }
 }
 

@@ -72,6 +72,8 @@ impl OffsetLocation {
             };
             let max_offset = offsets.last_stable.max(view.local_log_start);
             let offset = truncated_at.unwrap_or(offset).clamp(view.log_start(), max_offset);
+            // An offset that is only in the object store is first located at the start of the local log. At the end,
+            // `locate_remote` adds the remote bytes, and corrects the fields that describe the segment.
             let index = view.segment_index(offset);
             let Some(segment) = view.segments.get(index) else { return Ok(location) };
             let last_stable_position = byte_position(view, offsets.last_stable, offsets.log_end)?;
@@ -82,10 +84,12 @@ impl OffsetLocation {
             };
             let is_remote = offset < view.local_log_start;
             // A local offset takes the age of its segment's last record, and a remote one its own age.
-            let end = if is_remote { offset.plus(1) } else { view.next_base(index).unwrap_or(offsets.log_end) };
+            let aged_end = if is_remote { offset.plus(1) } else { view.next_base(index).unwrap_or(offsets.log_end) };
             let now = partition.inner.clock.now();
+            // Every record below `aged_end` was appended at least this long ago.
+            let age = partition.inner.append_times.ages(now).below(aged_end);
             let location = Self {
-                segment_append_time: Some(now.wall - partition.inner.append_times.ages(now).below(end)),
+                segment_append_time: Some(now.wall - age),
                 lag_bytes: last_stable_position.saturating_sub(position),
                 bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),

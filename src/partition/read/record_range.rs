@@ -210,6 +210,13 @@ enum Side {
     Back,
 }
 
+/// The result of a read from the object store.
+enum RemoteRun {
+    Found(RecordRun),
+    /// The requested offset is no longer among the remote records.
+    NoLongerRemote,
+}
+
 impl RecordRange<'_> {
     /// Fetches until the buffer on `side` has a record, or the whole range is fetched.
     #[inline(never)]
@@ -239,18 +246,19 @@ impl RecordRange<'_> {
 
     /// Refills the buffer on `side`, which must be empty.
     fn fetch(&mut self, side: Side) -> Result<()> {
-        let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
-        let result = match remote_offset(&result) {
+        let local = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
+        let next_run = match remote_offset(&local) {
+            None => local,
             Some(offset) => match self.read_remote(offset, side) {
-                // The start of the log has moved, so the next fetch must check the range again.
-                Ok(None) | Err(Error::OffsetOutOfRange { .. }) => return Ok(()),
-                result => result,
+                Ok(RemoteRun::Found(run)) => Ok(Some(run)),
+                // The start of the log has moved. The buffer stays empty, so `fill` fetches again.
+                Ok(RemoteRun::NoLongerRemote) | Err(Error::OffsetOutOfRange { .. }) => return Ok(()),
+                Err(error) => Err(error),
             },
-            None => result,
         };
         // This comes before any error of the read, because a truncation can be the cause of that error.
         self.check_unchanged()?;
-        let Some(run) = result? else {
+        let Some(run) = next_run? else {
             // Nothing remains to be fetched.
             self.start = Some(self.end);
             return Ok(());
@@ -286,9 +294,8 @@ impl RecordRange<'_> {
         }
     }
 
-    /// Reads from the object store. `next` is the first or the last remaining offset, depending on `side`. Returns
-    /// `None` if that offset is no longer remote.
-    fn read_remote(&self, next: Offset, side: Side) -> Result<Option<RecordRun>> {
+    /// Reads from the object store. `next` is the first or the last remaining offset, depending on `side`.
+    fn read_remote(&self, next: Offset, side: Side) -> Result<RemoteRun> {
         let fetched = match side {
             Side::Front => {
                 let options = ReadOptions::new().max_bytes(self.fetch_bytes).up_to(ReadLimit::LogEnd);
@@ -299,9 +306,9 @@ impl RecordRange<'_> {
                 self.partition.remote().read_back(start..next.plus(1), self.fetch_bytes)?
             }
         };
-        let Some(fetched) = fetched else { return Ok(None) };
+        let Some(fetched) = fetched else { return Ok(RemoteRun::NoLongerRemote) };
         let end = fetched.next_offset().min(self.end);
-        Ok(Some(collect_records(&fetched, fetched.fetch_offset()..end)))
+        Ok(RemoteRun::Found(collect_records(&fetched, fetched.fetch_offset()..end)))
     }
 
     /// Reads the first batches in `range`. Returns `None` if the read makes no progress.

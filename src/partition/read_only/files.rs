@@ -1,12 +1,7 @@
 //! One listing of a partition's files, and scans of its batches.
 //!
 //! `source.rs` creates a [`PartitionFiles`] for each operation of a read-only tool. Another process may be writing the
-//! files, so a scan that finds no further valid batch in a segment must distinguish three cases:
-//!
-//! 1. The segment is complete: it reaches the next segment's base offset or, if it is the active one, the offset up to
-//!    which the log is synced. The rest of the file is preallocation or a write in progress.
-//! 2. The segment ends early, but compaction can explain the offset gap.
-//! 3. Data is corrupt or missing.
+//! files, so a scan that finds no further valid batch in a segment must tell the cases of [`SegmentEnd`] apart.
 
 use std::io;
 use std::ops::{ControlFlow, Range};
@@ -32,6 +27,18 @@ use crate::types::{LeaderEpoch, Offset, TopicId};
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The size of one read. Most scans look only for a few new batches.
 const CHUNK_BYTES: u64 = 64 << 10;
+
+/// Why a segment has no valid batch at the position where a scan has stopped.
+enum SegmentEnd {
+    /// The segment reaches the next segment's base offset or, if it is the active one, the offset that the log is known
+    /// to reach. The rest of the file is preallocation or an unfinished write.
+    Complete,
+    /// The segment ends early, but compaction can explain the offset gap.
+    Gap,
+    /// Data is corrupt or missing. In the active segment, this can also be an unsynced batch, if neither a write in
+    /// progress nor a crash explains its bytes.
+    Corrupt,
+}
 
 /// A `.log` file, or a `.log.swap` file that is about to replace one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -268,16 +275,20 @@ impl PartitionFiles {
                 Corruption::Magic { .. } => scan.legacy_magic().map_err(io_error)?,
                 _ => None,
             };
-            // A batch in one of Kafka's old formats is an error even after the required end.
-            let is_complete = next_offset >= required_end && legacy_magic.is_none();
-            if is_complete {
-                let is_active = next_segment.is_none();
-                let is_corrupt = is_active && self.is_unsynced_batch_corrupt(&mut scan, previous, path)?;
-                if !is_corrupt {
-                    return Ok(Some(next_offset));
-                }
-            } else if self.may_end_in_gap(index, next_offset, &reason) {
-                return Ok(Some(required_end));
+            let segment_end = if legacy_magic.is_some() {
+                // A batch in one of Kafka's old formats is an error even after the required end.
+                SegmentEnd::Corrupt
+            } else if next_offset < required_end {
+                if self.may_end_in_gap(index, next_offset, &reason) { SegmentEnd::Gap } else { SegmentEnd::Corrupt }
+            } else if next_segment.is_some() {
+                SegmentEnd::Complete
+            } else {
+                self.classify_unsynced_tail(&mut scan, previous, path)?
+            };
+            match segment_end {
+                SegmentEnd::Complete => return Ok(Some(next_offset)),
+                SegmentEnd::Gap => return Ok(Some(required_end)),
+                SegmentEnd::Corrupt => {}
             }
 
             // Report the corruption, unless it lies entirely before the offsets that the caller wants.
@@ -366,22 +377,26 @@ impl PartitionFiles {
         Ok(scan)
     }
 
-    /// Returns whether the invalid batch at which `scan` has stopped is corrupt, although it was never synced.
-    /// Otherwise it is preallocation or an unfinished write. `previous` is the batch before it, if that was scanned.
-    fn is_unsynced_batch_corrupt(
+    /// Classifies the invalid bytes at which `scan` has stopped in the unsynced part of the active segment. `previous`
+    /// is the batch before them, if that was scanned.
+    ///
+    /// A write in progress or a killed process leaves at most parts of one batch, followed by zeros or the end of the
+    /// file. A power loss can leave any readable bytes. Damage beyond what the partition's past explains is corruption.
+    fn classify_unsynced_tail(
         &self,
         scan: &mut FileScan<'_>,
         previous: Option<BatchLocation>,
         path: &Path,
-    ) -> Result<bool> {
+    ) -> Result<SegmentEnd> {
         if is_end_of_log(scan, &self.expected).map_err(|error| Error::io("read", path, error))? {
-            return Ok(false);
+            return Ok(SegmentEnd::Complete);
         }
         // If the previous batch is gone, the writer has truncated the log and written other batches here.
-        match previous {
-            Some(previous) => self.contains(&previous),
-            None => Ok(true),
-        }
+        let was_truncated = match previous {
+            Some(previous) => !self.contains(&previous)?,
+            None => false,
+        };
+        Ok(if was_truncated { SegmentEnd::Complete } else { SegmentEnd::Corrupt })
     }
 
     pub(super) fn time_index(&self, segment: &SegmentFile) -> Option<TimeIndex> {

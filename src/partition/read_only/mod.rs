@@ -104,7 +104,8 @@ struct Cursor {
 /// The batches that one read has collected.
 struct CollectedBatches {
     records: Vec<u8>,
-    /// The offset at which the next read continues.
+    /// The offset at which the next read continues. It skips an offset gap after the last batch, and so can exceed the
+    /// read's limit. If the last batch ends at 10 and the next one starts at 20, it is 20 even with a limit of 15.
     end: Offset,
     /// The first local batch that belongs to a transaction.
     first_transactional: Option<BatchLocation>,
@@ -399,6 +400,8 @@ impl ReadOnlyPartition {
         if options.isolation_level == IsolationLevel::ReadCommitted
             && let Some(first) = first_transactional
         {
+            // `end` may lie beyond an offset gap, and `last_batch` may have been scanned but not collected. Both are at
+            // or after the end of the collected batches, so the lower of the two is enough.
             let batches_end = match cursor.last_batch {
                 Some(last) => last.header.next_offset().min(end),
                 None => end,
@@ -406,16 +409,21 @@ impl ReadOnlyPartition {
             cursor.lookahead = cursor.lookahead.covering(files, first, batches_end.min(last_stable))?;
             aborted.clone_from(&cursor.lookahead.aborted);
         }
+        // An epoch that starts at or after the limit has not been read, even if a gap has carried `end` past its start.
         let read_end = end.min(limit);
         let last_read_epoch = files.epochs.iter().rfind(|(_, start)| *start < read_end);
         // `from_raw` rejects batches beyond the high watermark or the last stable offset, depending on the isolation
         // level. A read up to the log end therefore passes the log end offset for both.
+        let (high_watermark, last_stable_offset) = match options.up_to {
+            ReadLimit::LogEnd => (log_end, log_end),
+            ReadLimit::HighWatermark => (high_watermark, limit),
+        };
         let raw = RawFetch {
             records: records.into(),
             next_offset: end,
             leader_epoch: last_read_epoch.map(|(epoch, _)| *epoch),
-            high_watermark: if options.up_to == ReadLimit::LogEnd { log_end } else { high_watermark },
-            last_stable_offset: limit,
+            high_watermark,
+            last_stable_offset,
             log_start_offset: files.log_start(),
             aborted,
             ..RawFetch::default()

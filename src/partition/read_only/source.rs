@@ -180,14 +180,10 @@ impl PartitionSource {
                 // The request was retried already, and no change to the files explains its failure.
                 return result;
             }
-            let has_new_start =
-                later.log_start() != files.log_start() || later.local_log_start != files.local_log_start;
-            let has_shrunk = has_new_start || later.expected.end < files.expected.end;
-            // Also retry an error if the active segment has changed. That looks like a roll, but a truncation inside a
-            // batch also creates a segment, and moves the remaining part of the batch into it (see `batch_split.rs`).
-            let has_rolled = later.active_base_offset() != files.active_base_offset();
-            let error_may_be_stale = result.is_err() && (has_shrunk || has_rolled);
-            if files.is_continued_by(&later) && !error_may_be_stale {
+            let were_files_replaced = !files.is_continued_by(&later);
+            let may_be_stale_error = result.is_err() && change_may_explain_error(&files, &later);
+            let must_repeat = were_files_replaced || may_be_stale_error;
+            if !must_repeat {
                 return result;
             }
             files = later;
@@ -222,7 +218,8 @@ impl PartitionSource {
         hide_stale_segments(storage, &directory, &mut entries, &inventory)?;
         self.check_journal_exists(&directory, &entries, &inventory)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let has_flags = exists(FLAGS_FILE);
+        // taffrail creates the flags file, so a directory without one counts as imported from a Kafka broker.
+        let is_imported = !exists(FLAGS_FILE);
         let mut segments = segment_files(storage, &directory, &entries);
         let sizes = sizes_of(&segments);
 
@@ -232,8 +229,8 @@ impl PartitionSource {
         findings.check_complete()?;
         let stored_flags = PartitionFlags::read_or_unknown(storage, &directory)?;
         // A lock file shows that the partition was last opened without its log.
-        let closed_directory = if exists(LOCK_FILE_NAME) { &directory } else { &self.log.directory };
-        let was_clean = file_exists(storage, &closed_directory.join(clean_shutdown_file::NAME))?;
+        let shutdown_file_directory = if exists(LOCK_FILE_NAME) { &directory } else { &self.log.directory };
+        let was_clean = file_exists(storage, &shutdown_file_directory.join(clean_shutdown_file::NAME))?;
         let mut expected = self.expected_log(&Evidence {
             files: &sizes,
             inventory: &inventory,
@@ -245,9 +242,10 @@ impl PartitionSource {
             is_replica: self.is_replica(),
         })?;
 
-        // Hide the segments that recovery would remove.
+        // Hide the segments that recovery would remove. The search for merges opens `.log` files only, so it cannot
+        // examine a listing in which a `.log.swap` file has taken the place of one.
         let is_swapping = segments.iter().any(SegmentFile::is_swap);
-        let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &inventory)? };
+        let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, is_imported, &inventory)? };
         apply_merges(&mut segments, &merges);
         if !merges.is_empty() {
             expected.allow_all_gaps();
@@ -282,7 +280,7 @@ impl PartitionSource {
                 has_gaps: expected.has_had_gaps,
                 ..stored_flags.unwrap_or(PartitionFlags::UNKNOWN)
             },
-            is_imported: !has_flags,
+            is_imported,
             expected,
         })
     }
@@ -333,13 +331,13 @@ impl PartitionSource {
     /// Returns what the listed files must contain.
     fn expected_log(&self, evidence: &Evidence<'_>) -> Result<ExpectedLog> {
         let mut expected = ExpectedLog::new(evidence);
-        if !expected.unrecorded_segments.is_empty() {
+        if !expected.must_reach_next.is_empty() {
             // These segments are newer than the inventory or differ from it, so a gap after them would count as a loss.
             // But the writer may have compacted them since the inventory was read. The writer updates the inventory
             // before it replaces a segment, so reading the inventory again reveals that.
             let inventory = Inventory::read(&*self.log.storage, &self.directory())?;
             let latest = ExpectedLog::new(&Evidence { inventory: &inventory, ..*evidence });
-            expected.unrecorded_segments.retain(|base| latest.unrecorded_segments.contains(base));
+            expected.must_reach_next.retain(|base| latest.must_reach_next.contains(base));
         }
         Ok(expected)
     }
@@ -386,25 +384,36 @@ impl PartitionSource {
     }
 
     /// Returns the merged segments among `files`, which holds the base offset and size of each segment.
-    fn find_merges(&self, files: &[(Offset, u64)], has_flags: bool, inventory: &Inventory) -> Result<Vec<Merge>> {
+    fn find_merges(&self, files: &[(Offset, u64)], is_imported: bool, inventory: &Inventory) -> Result<Vec<Merge>> {
         if let Some(known) = self.log.merges.lock().get(&self.name)
             && known.applies_to(files)
         {
             return Ok(known.merges.clone());
         }
+        let has_flags = !is_imported;
         let merges = match find_merges(&*self.log.storage, &self.directory(), files, has_flags, inventory) {
             // The writer has deleted a segment, so the next listing differs and the operation is repeated.
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             result => result?,
         };
-        // The search has read segment files if there is no flags file or if it found a merge. Only then is its result
-        // worth caching.
-        if !has_flags || !merges.is_empty() {
+        // The search has read segment files if the partition is imported or if it found a merge. Only then is its
+        // result worth caching.
+        if is_imported || !merges.is_empty() {
             let known = KnownMerges { files: files.to_vec(), merges: merges.clone() };
             self.log.merges.lock().insert(self.name.clone(), known);
         }
         Ok(merges)
     }
+}
+
+/// Returns whether the log has changed between two listings in a way that can make an operation on the first one fail.
+fn change_may_explain_error(before: &PartitionFiles, after: &PartitionFiles) -> bool {
+    let has_new_start = after.log_start() != before.log_start() || after.local_log_start != before.local_log_start;
+    let has_lower_end = after.expected.end < before.expected.end;
+    // A new active segment looks like a roll. But a truncation inside a batch also creates a segment, and moves the
+    // remaining part of the batch into it (see `batch_split.rs`).
+    let has_new_active_segment = after.active_base_offset() != before.active_base_offset();
+    has_new_start || has_lower_end || has_new_active_segment
 }
 
 /// Returns the base offset and size of each segment.
