@@ -78,8 +78,9 @@ pub(crate) struct ExpectedLog {
     /// The offset ranges of the sealed segments that are missing or too short, although no crash explains that.
     pub(crate) incomplete: Vec<Range<Offset>>,
     /// The base offsets of the sealed segments that must end where the next file starts, even if the log has gaps.
-    /// They are mostly the files that are newer than the inventory, or have another size than it says.
-    pub(crate) unrecorded_segments: Vec<Offset>,
+    /// These are the files that are newer than the inventory, have another size than it says, or precede a missing
+    /// segment that may have been unsynced.
+    pub(crate) must_reach_next: Vec<Offset>,
     /// Whether the log has ever been compacted, or has had another offset gap.
     pub(crate) has_had_gaps: bool,
 }
@@ -103,7 +104,7 @@ impl ExpectedLog {
             known_end,
             end,
             holes_possible_from: evidence.holes_possible_from(end.max(log_start).max(incomplete_end)),
-            unrecorded_segments: evidence.unrecorded_segments(&incomplete),
+            must_reach_next: evidence.must_reach_next(&incomplete),
             incomplete,
             has_had_gaps: evidence.has_had_gaps(),
         }
@@ -112,13 +113,13 @@ impl ExpectedLog {
     /// Accepts the gaps of a compaction that the flags and the inventory do not record, such as a broker's.
     pub(crate) fn allow_all_gaps(&mut self) {
         self.has_had_gaps = true;
-        self.unrecorded_segments.clear();
+        self.must_reach_next.clear();
     }
 
     /// Returns whether the sealed segment at `base` may end before the next one starts.
     pub(crate) fn allows_gap_after(&self, base: Offset) -> bool {
         let is_incomplete = self.incomplete.iter().any(|offsets| offsets.start == base);
-        self.has_had_gaps && !is_incomplete && !self.unrecorded_segments.contains(&base)
+        self.has_had_gaps && !is_incomplete && !self.must_reach_next.contains(&base)
     }
 
     /// Returns what a crash can have left in place of the batch at `offset`.
@@ -248,7 +249,9 @@ impl Evidence<'_> {
     }
 
     fn has_changed_size(&self, base: Offset, len: u64) -> bool {
-        // `has_other_size` ignores a listed size of 0, which can also stand for any size.
+        // The inventory lists a size of 0 both for an empty segment and for one whose size is open: the active segment,
+        // or one that a retraction has given up. `has_other_size` therefore ignores a 0. `is_sealed_with_size` excludes
+        // those two cases, so there a 0 means that the segment was empty.
         let was_filled = len > 0 && self.inventory.is_sealed_with_size(base, 0);
         was_filled || self.inventory.has_other_size(base, len)
     }
@@ -267,14 +270,17 @@ impl Evidence<'_> {
         if start < first_file { Some(start..first_file) } else { None }
     }
 
-    fn unrecorded_segments(&self, incomplete: &[Range<Offset>]) -> Vec<Offset> {
+    /// Computes [`ExpectedLog::must_reach_next`]. `known_incomplete` is [`ExpectedLog::incomplete`].
+    fn must_reach_next(&self, known_incomplete: &[Range<Offset>]) -> Vec<Offset> {
         let mut segments = self.inventory.unrecorded_segments(self.files, self.findings);
-        // `incomplete` omits a missing segment that may have been unsynced. The file before that segment must reach the
-        // next file, or the missing offsets would look like a gap that compaction has left.
-        for offsets in self.inventory.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
-            if let Some((base, _)) = self.file_at(offsets.start)
-                && !incomplete.contains(&offsets)
-            {
+        // Suppose that the inventory lists the segments 0, 50 and 100, that file 50 is missing, and that the log is
+        // known to have reached only offset 70. A crash may explain that, so `known_incomplete` omits segment 50. File
+        // 0 must then reach file 100, or the missing offsets would look like a gap that compaction has left.
+        let mut possibly_unsynced =
+            self.inventory.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX);
+        possibly_unsynced.retain(|offsets| !known_incomplete.contains(offsets));
+        for offsets in possibly_unsynced {
+            if let Some((base, _)) = self.file_at(offsets.start) {
                 segments.push(base);
             }
         }
@@ -293,7 +299,7 @@ impl Evidence<'_> {
             return Offset::MAX;
         }
         // Only synced records are compacted, and corruption that was known before the crash is not its result.
-        let known_corruption = self.findings.ranges.iter().filter(|range| range.was_durable);
+        let known_corruption = self.findings.ranges.iter().filter(|range| range.is_needed());
         let corruption_end = known_corruption.map(|range| range.offsets.end).max();
         expected_end.max(self.checkpoints.cleaned_offset.max(corruption_end).unwrap_or_default())
     }

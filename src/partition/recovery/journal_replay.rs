@@ -31,7 +31,7 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 pub(crate) struct JournalContents {
     /// The entries by stamp id, sorted by segment and position.
     entries: SortedMap<u64, Vec<Entry>>,
-    /// Whether a file is missing or partly unreadable.
+    /// Whether entries may be lost, because one of the journal's files is missing or partly unreadable.
     is_incomplete: bool,
 }
 
@@ -250,7 +250,9 @@ impl PendingReplays {
             return Ok(Vec::new());
         };
         let contents = JournalContents::read(storage, log_directory, &stamps)?;
-        // Unreadable blocks may hold entries of any stamp. A missing file is reported by `check_exists` instead.
+        // An incomplete journal has a missing file or unreadable blocks, and `check_exists` fails in the first case. The
+        // read-only log and the verifier call it themselves, and report the missing file with its own error. Unreadable
+        // blocks may hold entries of any stamp, so all stamps then count as pending.
         let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &stamps).is_ok();
         if is_unreadable {
             return Ok(stamps);

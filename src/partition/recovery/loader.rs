@@ -136,15 +136,17 @@ fn check_damage_is_not_legacy(dir: &PartitionDir) -> Result<()> {
 /// Verifies the part of the log that needs it, and deals with its invalid tail.
 fn verify_segments(planner: &mut Planner<'_>, applier: &mut Applier<'_>, has_active_txn_index: bool) -> Result<()> {
     let log = &mut applier.log;
-    // A log needs no sync if it is new, or seems to be as a clean shutdown left it. In that case, the planner gets a
-    // description of the last segment, from which it may conclude that no scan is necessary.
-    let closed = if planner.needs_sync() { None } else { Some(log.describe_closed_segment(has_active_txn_index)?) };
-    // `replay_from` is set if the producer state must be derived again, which takes a scan in any case.
-    let looked_unchanged = closed.is_some() && log.replay_from.is_none();
-    match planner.choose_verification(closed, log.replay_from) {
+    // A log that is new, or seems to be as a clean shutdown left it, has nothing to sync. It needs no scan either, if
+    // the planner finds that its last segment still ends where it did at the shutdown.
+    let seems_clean = !planner.needs_sync();
+    let closed_segment = if seems_clean { Some(log.describe_closed_segment(has_active_txn_index)?) } else { None };
+    // After the repair of a corrupt range, even a clean log is scanned, to derive the producer state again.
+    let needs_replay = log.replay_from.is_some();
+    match planner.choose_verification(closed_segment, log.replay_from) {
         Verification::None { end } => log.accept_clean_end(end),
         Verification::From(offset) => {
-            if looked_unchanged {
+            // If neither a crash nor a replay is the reason for the scan, the last segment has failed the check above.
+            if seems_clean && !needs_replay {
                 trace::warn!(log.dir, "active segment changed after a clean shutdown, running recovery");
             }
             let tail = log.scan_from(offset)?;
@@ -175,8 +177,8 @@ fn recover_pending_segment(planner: &mut Planner<'_>, applier: &mut Applier<'_>,
     Ok(())
 }
 
-/// Cuts or keeps the invalid `tail` that a scan has found. The checksums come last, because a cut can free the space
-/// that they need.
+/// Cuts or keeps the invalid `tail` that a scan has found, and stores the checksums of the transaction indexes that the
+/// scan has rebuilt. The cut comes first, because it can free the disk space that the checksums need.
 fn end_scan(planner: &mut Planner<'_>, applier: &mut Applier<'_>, tail: Option<InvalidTail>) -> Result<()> {
     if let Some(tail) = tail
         && let Some(action) = planner.plan_tail(applier.log.last_segment(), &tail)?

@@ -98,7 +98,8 @@ pub(crate) fn find_merges(
 ///
 /// Suppose that `0.log` ends with a batch that claims offset 50, and that `50.log` starts with an equal batch. A merge
 /// explains that. So does a corrupt base offset, if the producer has sent the same records repeatedly. The overlap
-/// counts as a merge if it has a second batch, or if `50.log` has no other batch with the same checksum.
+/// counts as a merge if it has a second batch, or if `50.log` has no other batch with the same checksum. In either
+/// case, invalid bytes must not directly follow the overlap, because it is then unknown where the overlap ends.
 fn find_merge(
     storage: &dyn Storage,
     directory: &Path,
@@ -112,8 +113,7 @@ fn find_merge(
     merged.skip_below(next_base)?;
     let mut merge = Merge { base_offset, len: file_len, file_len, sources: Vec::new() };
     let mut overlapping_batches = 0;
-    // Whether the overlap is known to come from a merge, and not from a corrupt base offset.
-    let mut is_proven = false;
+    let mut is_first_original_unique = false;
     for (index, &(source_base, _)) in later.iter().enumerate() {
         let Some(first_batch) = &merged.current else { break };
         let overlap_position = first_batch.position;
@@ -124,18 +124,21 @@ fn find_merge(
         let source = ScannedFile::open(storage, directory, source_base, "")?;
         let Some(overlap) = compare(&mut merged, &source, end)? else { return Ok(None) };
         overlapping_batches += overlap.batches;
-        if overlapping_batches > 1 {
-            is_proven = true;
-        } else if let Some(checksum) = overlap.original_checksum {
-            // A single overlapping batch may just have a corrupt base offset, and match the source because the log has
-            // several identical batches. It therefore proves a merge only if its original is unique in the source.
-            is_proven = source.count_batches_with(checksum)? == 1;
+        if overlapping_batches == 1
+            && let Some(checksum) = overlap.original_checksum
+        {
+            is_first_original_unique = source.count_batches_with(checksum)? == 1;
         }
         if overlap.action == SourceAction::Keep {
             merge.len = overlap_position;
         }
         merge.sources.push((source_base, overlap.action));
     }
+    let is_proven = match overlapping_batches {
+        0 => false,
+        1 => is_first_original_unique,
+        _ => true,
+    };
     Ok(if is_proven && !merged.follows_corruption { Some(merge) } else { None })
 }
 
@@ -178,21 +181,43 @@ fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) 
         }
         merged.advance()?;
     }
-    let source_may_continue = originals.current.is_some() || originals.follows_corruption;
-    let source_ends_later = source_may_continue && merged.current.is_none();
-    let is_fully_copied = !source_may_continue && !originals.has_corruption && originals.records == copied_records;
-    let action = if source_ends_later {
-        if unmatched_batches > 0 {
-            // Each file has batches that the other lacks, so neither can replace the other.
-            return Ok(None);
-        }
-        SourceAction::Keep
-    } else if is_fully_copied {
-        SourceAction::Delete
-    } else {
-        SourceAction::SetAside
+    let comparison = Comparison {
+        merged_ends_here: merged.current.is_none(),
+        source_may_continue: originals.current.is_some() || originals.follows_corruption,
+        has_unmatched_batches: unmatched_batches > 0,
+        has_copied_all_records: !originals.has_corruption && originals.records == copied_records,
     };
+    let Some(action) = comparison.action() else { return Ok(None) };
     Ok(Some(Overlap { batches: copied_batches + unmatched_batches, original_checksum, action }))
+}
+
+/// What is known once the merged batches in the offset range of a source have been compared with that source.
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
+struct Comparison {
+    /// The merged segment has no valid batch after those that were compared.
+    merged_ends_here: bool,
+    /// In the source, a batch or invalid bytes follow the batches that were compared.
+    source_may_continue: bool,
+    /// The merged segment has a batch for which the source has no valid original.
+    has_unmatched_batches: bool,
+    /// The part of the source that was read has no corruption, and the merged segment has all of its records.
+    has_copied_all_records: bool,
+}
+
+impl Comparison {
+    /// Returns `None` if neither file can replace the other.
+    const fn action(&self) -> Option<SourceAction> {
+        match (self.source_may_continue, self.merged_ends_here) {
+            // Each file has batches that the other lacks.
+            (true, true) if self.has_unmatched_batches => None,
+            // The source has all of the overlapping batches, and ends later.
+            (true, true) => Some(SourceAction::Keep),
+            // The merged segment continues beyond the source, but lacks the source's last batches.
+            (true, false) => Some(SourceAction::SetAside),
+            // The whole source was compared. Its file is needed only if it has, or may have, further records.
+            (false, _) => Some(if self.has_copied_all_records { SourceAction::Delete } else { SourceAction::SetAside }),
+        }
+    }
 }
 
 /// Removes the sources of `merge` from the directory. A source with records that the merged segment lacks is passed to

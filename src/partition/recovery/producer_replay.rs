@@ -143,8 +143,8 @@ impl<'a> ProducerReplay<'a> {
         Ok(aborted)
     }
 
-    /// Applies the batches in `range`, except one that extends beyond its end. Returns the corrupt ranges that are not
-    /// deleted, without adding them to the findings.
+    /// Applies the batches in `range`, except one that extends beyond its end. Returns the corrupt ranges that reach
+    /// beyond the log start offset, without adding them to the findings.
     pub(crate) fn apply_valid_batches(
         &self,
         producers: &mut ProducerState,
@@ -155,7 +155,7 @@ impl<'a> ProducerReplay<'a> {
                 producers.apply(header, parse_control_record(header, bytes), self.now);
             }
         })?;
-        skipped.retain(|range| range.was_durable);
+        skipped.retain(CorruptRange::is_needed);
         Ok(skipped)
     }
 
@@ -209,7 +209,8 @@ impl<'a> ProducerReplay<'a> {
         Ok(complete_end < range.end)
     }
 
-    /// Calls `visit` for each valid batch that overlaps `range`, and returns the corrupt ranges.
+    /// Calls `visit` for each valid batch that overlaps `range`, and returns the corrupt ranges. Those that lie below
+    /// the log start offset are marked as not [needed](CorruptRange::is_needed).
     pub(crate) fn for_each_batch(
         &self,
         range: Range<Offset>,
@@ -244,17 +245,20 @@ pub(super) fn report_corruption(
     skipped: &[SegmentCorruption],
     log_start: Offset,
 ) {
-    // A range below the log start offset normally gets `was_durable: false`. On a replica, that value marks the lost
-    // end of the log, where the replica would truncate. A replica therefore repairs even deleted records.
+    // Records below the log start offset are deleted, so the log normally does not need them. A replica is the
+    // exception, because it takes any finding that is not needed for the lost end of its log, and truncates there.
+    // Suppose that its log holds the offsets 100..500, and that the deleted batch at 40 is corrupt. The replica must
+    // not truncate at 40, so it marks that batch as needed, and repairs it.
     let needed_from = if dir.kind == PartitionKind::Replica { Offset::ZERO } else { log_start };
     for corruption in skipped {
         dir.corruption.add(&corrupt_range(reader, corruption.clone(), needed_from));
     }
 }
 
-/// Describes `corruption` as a finding. `was_durable` is set unless all of its offsets are below `needed_from`.
+/// Describes `corruption` as a finding. It is [needed](CorruptRange::is_needed) if it has an offset at or after
+/// `needed_from`.
 fn corrupt_range(reader: &SegmentReader, corruption: SegmentCorruption, needed_from: Offset) -> CorruptRange {
     let SegmentCorruption { position, offsets, reason } = corruption;
-    let was_durable = offsets.start.max(needed_from) < offsets.end;
-    CorruptRange { path: reader.path(), position, offsets, reason, was_durable }
+    let is_needed = offsets.start.max(needed_from) < offsets.end;
+    CorruptRange { path: reader.path(), position, offsets, reason, was_durable: is_needed }
 }

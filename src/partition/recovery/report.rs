@@ -74,25 +74,32 @@ impl RecoveryReport {
             && self.unexpected_segment.is_none()
     }
 
-    /// Returns whether records are known to be missing from the end of the log.
+    /// Returns whether records are known to be missing from the end of a replica's log.
     pub(crate) fn has_lost_end(&self) -> bool {
-        self.lost_offsets.is_some() || self.first_corrupt_offset().is_some()
+        self.lost_offsets.is_some() || self.lost_end_start().is_some()
     }
 
-    /// Returns whether synced records may be missing from the end of the log.
+    /// Returns whether synced records may be missing from the end of a replica's log. Every known loss counts, because
+    /// recovery reports offsets as lost only if no crash explains their absence.
     pub(crate) fn may_lack_synced_tail(&self) -> bool {
         self.has_lost_end() || self.possible_loss == PossibleLoss::Synced
     }
 
     /// Returns whether records that were acknowledged without a sync may be missing from the end of the log.
+    ///
+    /// This covers the losses whose offsets are unknown, and [`Self::may_lack_synced_tail`] covers the known ones. A
+    /// restarted log counts here: it ended below its start offset, so nothing shows which records had followed.
     pub(crate) fn may_lack_unsynced_tail(&self) -> bool {
         self.possible_loss != PossibleLoss::None || self.restarted_at.is_some()
     }
 
-    /// Returns the first corrupt offset in data that may never have been synced. A replica should truncate its log
-    /// there and fetch the rest again.
-    pub(crate) fn first_corrupt_offset(&self) -> Option<Offset> {
-        self.corrupt_ranges.iter().filter(|range| !range.was_durable).map(|range| range.offsets.start).min()
+    /// Returns the offset at which the lost end of a replica's log starts. The replica should truncate its log there,
+    /// and fetch the rest again.
+    ///
+    /// The result is meaningful only on a replica, where the lost end is the only range that is not
+    /// [needed](CorruptRange::is_needed).
+    pub(crate) fn lost_end_start(&self) -> Option<Offset> {
+        self.corrupt_ranges.iter().filter(|range| !range.is_needed()).map(|range| range.offsets.start).min()
     }
 }
 
@@ -136,6 +143,14 @@ pub struct CorruptRange {
 }
 
 impl CorruptRange {
+    /// Returns whether the log must have the records of this range. The reason why it need not depends on the partition:
+    ///
+    /// - Outside a cluster, the records are deleted: they lie below the log start offset.
+    /// - On a replica, the range is the lost end of the log, which may never have been committed.
+    pub(crate) const fn is_needed(&self) -> bool {
+        self.was_durable
+    }
+
     /// Returns the base offset of the segment.
     pub(crate) fn segment(&self) -> Option<Offset> {
         let digits = self.path.file_stem()?.to_str()?;

@@ -244,7 +244,7 @@ impl<'a> RecoveringLog<'a> {
         let ranges = self.dir.corruption.findings().ranges;
         ScannedLog {
             last: self.last_segment(),
-            first_corrupt_range: ranges.into_iter().find(|range| range.was_durable),
+            first_corrupt_range: ranges.into_iter().find(CorruptRange::is_needed),
             epochs: self.epochs.clone(),
             flags: self.flags,
             tier: tier_progress(self.dir),
@@ -388,10 +388,13 @@ impl<'a> RecoveringLog<'a> {
         let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
         let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
         let ExpectedLog { synced_end, holes_possible_from, has_had_gaps, .. } = self.expected;
+        // The log once ended at the synced offset, so a batch ends there. The scan uses that to detect a corrupt base
+        // offset in the log's last batch. The log start offset is no such evidence, because it can lie inside a batch.
+        let former_log_end = (is_last && synced_end > self.log_start).then_some(synced_end);
         let options = RecoveryOptions {
             mode,
             holes_possible_from,
-            synced_offset: if is_last && synced_end > self.log_start { synced_end } else { Offset::ZERO },
+            synced_offset: former_log_end.unwrap_or_default(),
             // A batch's checksum does not cover its base offset, so a corrupt base offset in the last batch looks like
             // an offset gap. To detect that, accept gaps in the active segment only if the log has had a gap before.
             contiguous: self.contiguous || (is_last && !has_had_gaps),
@@ -415,6 +418,7 @@ impl<'a> RecoveringLog<'a> {
         }
         if lacked_epochs || self.end < apply_from {
             // The scan has skipped valid batches, or the snapshot describes batches that the segment has lost.
+            // The retries end: the segment cannot end below `base`, and each missing epoch is added only once.
             self.rewind_producers(base)?;
             return self.verify_segment(index, base, None);
         }
@@ -496,6 +500,8 @@ impl<'a> RecoveringLog<'a> {
             let replayed = readers.iter().filter(|reader| reader.base_offset() < end);
             self.txn_checksums.record(self.dir, replayed);
         }
+        // The replay above serves to rebuild the indexes. The producer state comes from the newest snapshot in any case,
+        // which also knows the batches that compaction has since removed, or that have become corrupt.
         self.replay_producers(&readers, end, end)
     }
 
@@ -563,16 +569,31 @@ impl<'a> RecoveringLog<'a> {
         aborted: &[AbortedTransaction],
         is_fully_replayed: bool,
     ) -> Result<bool> {
-        // Without a checksum, only a corrupt batch could explain an entry whose marker the replay has not seen.
-        let cannot_explain_extras = !self.txn_checksums.contains(reader.base_offset()) && !reader.is_corrupt();
-        // An index that is corrupt, or contradicts its checksum, is not trusted with further entries either.
-        let rejects_extras =
-            is_fully_replayed && (cannot_explain_extras || self.txn_checksums.needs_rebuild(reader)?);
-        if rejects_extras { has_only(reader, aborted) } else { is_indexed(reader, aborted) }
+        if is_fully_replayed && !self.trusts_extra_entries(reader)? {
+            has_only(reader, aborted)
+        } else {
+            is_indexed(reader, aborted)
+        }
     }
 
-    /// Returns the base offset of the first segment whose transaction index needs rebuilding. A segment that starts
-    /// below `end` is not scanned afterwards, so its checksum must cover all of its entries.
+    /// Returns whether a segment's transaction index may keep entries that a replay of the whole segment has not found.
+    fn trusts_extra_entries(&self, reader: &SegmentReader) -> Result<bool> {
+        let has_checksum = self.txn_checksums.contains(reader.base_offset());
+        if has_checksum || reader.is_corrupt() {
+            // The checksum vouches for the entries, or a corrupt batch may hide their markers. Neither helps if the
+            // index is itself corrupt, or contradicts its checksum.
+            Ok(!self.txn_checksums.needs_rebuild(reader)?)
+        } else {
+            Ok(false)
+        }
+    }
+
+    /// Returns the base offset of the first segment whose transaction index must be rebuilt.
+    ///
+    /// A checksum describes the entries that the index had when the checksum was stored. Suppose that there were three,
+    /// and that the index now has five. `needs_rebuild` checks only the first three. That suffices from `end` on, where
+    /// a scan follows. A segment that starts below `end` is not scanned, so it must pass `covers`, which also fails
+    /// because of the other two.
     fn first_invalid_txn_index(&self, readers: &SegmentList, end: Offset) -> Result<Option<Offset>> {
         if !self.flags.has_transactions {
             return Ok(None);

@@ -72,11 +72,11 @@ fn must_check_end(log: &RecoveringLog<'_>, inventory: &Inventory, base: Offset) 
     if log.expected.must_reach_next.contains(&base) {
         return true;
     }
-    match inventory.newer_segments {
+    match inventory.list_state {
         // The inventory has the size of every other sealed segment, so `check_known_ranges` has found the short ones.
-        NewerSegments::Contiguous => false,
+        ListState::Recorded => false,
         // The inventory is missing, or was rewritten before a deliberate change, so it may lack this segment's size.
-        NewerSegments::MayHaveGaps => {
+        ListState::RetractedOrMissing => {
             // An early end proves a loss only in a log that has never had gaps. A read would notice that loss, but
             // retention and searches by timestamp can pass over a segment without reading it. The metadata log, which
             // never keeps an inventory, uses neither of the two.

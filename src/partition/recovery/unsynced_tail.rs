@@ -69,34 +69,61 @@ fn is_torn(
     if let Some(prefix) = synced_prefix {
         prefix.skip(&mut scan);
     }
+    let ScanOutcome::ReachedEnd { valid_end, corrupt_tail } = scan_segment(&mut scan, offsets.end, expected)? else {
+        return Ok(true);
+    };
+    let ends_early = valid_end < offsets.end && !expected.allows_gap_after(offsets.start);
+    if !ends_early {
+        return Ok(false);
+    }
+    let was_next_batch_synced = valid_end.max(expected.log_start) < expected.synced_end;
+    match corrupt_tail {
+        // Suppose that the log is synced up to 150, the batch at 140 is corrupt, and the next segment starts at 200.
+        // The crash does not explain that batch. But the batch ends at 150 at the latest, so the unsynced offsets
+        // 150..200 must have followed it. If it is the last batch in the file, the crash has lost them.
+        Some(position) if was_next_batch_synced => scan.is_last_batch(position, valid_end),
+        // Otherwise, the crash explains the early end only if all of the missing offsets may have been unsynced.
+        _ => Ok(valid_end >= expected.holes_possible_from),
+    }
+}
+
+/// The result of scanning a sealed segment.
+enum ScanOutcome {
+    /// The file has invalid bytes in a place where the crash explains them.
+    CrashDamage,
+    /// It has none, but it may still end too early.
+    ReachedEnd {
+        /// The offset after the last batch that is valid, or merely unreadable.
+        valid_end: Offset,
+        /// The byte position of a corrupt batch that no valid batch follows.
+        corrupt_tail: Option<u64>,
+    },
+}
+
+/// Scans the rest of a sealed segment, which should end at `next_base`.
+fn scan_segment(scan: &mut FileScan<'_>, next_base: Offset, expected: &ExpectedLog) -> io::Result<ScanOutcome> {
     let mut valid_end = scan.next_offset();
     let mut corrupt_tail = None;
     while let Some((bytes, region)) = scan.next_region()? {
         match region {
             Region::Batch(header, _) => valid_end = header.next_offset(),
             // The crash has only undone the removal of the preallocated zeros.
-            Region::Zeros if valid_end == offsets.end => {}
+            Region::Zeros if valid_end == next_base => {}
             // A failed read is no evidence of a lost write.
             Region::Corrupt { reason: Corruption::Unreadable, resume_offset } => {
-                valid_end = resume_offset.unwrap_or(offsets.end);
+                valid_end = resume_offset.unwrap_or(next_base);
             }
-            _ if valid_end >= expected.holes_possible_from => return Ok(true),
-            Region::Corrupt { resume_offset: None, .. } => corrupt_tail = Some(bytes.start),
-            _ => {}
+            damage => {
+                if valid_end >= expected.holes_possible_from {
+                    return Ok(ScanOutcome::CrashDamage);
+                }
+                if matches!(damage, Region::Corrupt { resume_offset: None, .. }) {
+                    corrupt_tail = Some(bytes.start);
+                }
+            }
         }
     }
-    let ends_early = valid_end < offsets.end && !expected.allows_gap_after(offsets.start);
-    if !ends_early {
-        return Ok(false);
-    }
-    match corrupt_tail {
-        // The corrupt batch was synced, so the crash does not explain it. But it ends at the synced offset at the
-        // latest, so unsynced batches must have followed it in this segment. If nothing follows it, those are lost.
-        Some(position) if valid_end.max(expected.log_start) < expected.synced_end => {
-            scan.is_last_batch(position, valid_end)
-        }
-        _ => Ok(valid_end >= expected.holes_possible_from),
-    }
+    Ok(ScanOutcome::ReachedEnd { valid_end, corrupt_tail })
 }
 
 /// Returns whether the log ends at the invalid batch at which `scan` has stopped in the last segment. Otherwise that

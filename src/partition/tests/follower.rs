@@ -364,9 +364,9 @@ fn replica_with_lost_end() -> MemoryStorage {
 #[test]
 fn recovery_reports_corruption_again_until_it_is_repaired() {
     let recovered = open_replica(&replica_with_lost_end(), PartitionConfig::new());
-    assert_eq!(recovered.recovery().first_corrupt_offset(), Some(Offset(9)));
+    assert_eq!(recovered.recovery().lost_end_start(), Some(Offset(9)));
     recovered.recover().unwrap();
-    assert_eq!(recovered.recovery().first_corrupt_offset(), Some(Offset(9)));
+    assert_eq!(recovered.recovery().lost_end_start(), Some(Offset(9)));
 }
 
 #[test]
@@ -378,7 +378,7 @@ fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
     // Opening may fail at the injected fault.
     let _ = builder(&storage, PartitionConfig::new()).in_log(context(&storage, /* clean_shutdown */ false)).open();
     storage.clear_faults();
-    assert_eq!(open_replica(&storage, PartitionConfig::new()).recovery().first_corrupt_offset(), Some(Offset(9)));
+    assert_eq!(open_replica(&storage, PartitionConfig::new()).recovery().lost_end_start(), Some(Offset(9)));
 }
 
 #[test]
