@@ -64,8 +64,10 @@ struct State {
     samples: Vec<Sample>,
     /// The end of the records from earlier runs, until their samples are loaded.
     unloaded_end: Option<Offset>,
+    /// When the next periodic sample is due, and with it the next write of the file.
     next_sample: MonotonicTime,
-    /// The end of the records that the file covers.
+    /// The end of the records for which the file has correct times. While this equals the high watermark, the periodic
+    /// samples and writes are skipped.
     stored_end: Offset,
     /// The wall-clock time at which the monotonic clock read zero, as of the last write of the file in this run. If
     /// that time comes out differently later, the wall clock has jumped.
@@ -78,8 +80,13 @@ struct Sample {
     end: Offset,
     /// For a sample from an earlier run, this is the time at which the partition was opened.
     monotonic: MonotonicTime,
-    /// The wall-clock time. It is `None` for the first hour, and while the wall clock is behind. The time is then
-    /// derived from `monotonic` and the current wall clock, so that a correction of the clock corrects the sample too.
+    /// The final wall-clock time. Without it, the time is derived from `monotonic` and the current wall clock, so that
+    /// a correction of the clock corrects the sample too. It is `None`:
+    ///
+    /// - for the first hour after the sample was taken
+    /// - after that hour, for as long as the wall clock is behind
+    /// - for a sample from an earlier run whose time is [`UNKNOWN`], because the clock was behind then, and still is.
+    ///   Such a sample is treated as if it had been taken at the opening.
     wall: Option<Timestamp>,
 }
 
@@ -199,14 +206,17 @@ impl AppendTimes {
     /// Like [`Self::record_append`], for the first append to a segment or after a truncation. It ends at `end`.
     #[cold]
     pub(crate) fn record_first_append(&self, end: Offset) {
-        self.record_break();
+        // The first sample covers the earlier records, and the second one covers this append.
+        self.sample_at_log_end();
         let mut state = self.state.lock();
-        state.push(end, self.latest_append());
+        let now = self.latest_append();
+        state.push(end, now);
     }
 
     /// Takes a sample at the log end offset, so that later appends do not make the existing records younger. Forgets
-    /// any samples beyond that offset. The caller must hold the writer lock.
-    pub(crate) fn record_break(&self) {
+    /// any samples beyond that offset, and then sets `latest_append` to the current time, as [`Self::record_append`]
+    /// does. The caller must hold the writer lock.
+    pub(crate) fn sample_at_log_end(&self) {
         let end = self.published.log_end();
         let now = self.observe(self.clock.now());
         let mut state = self.state.lock();
@@ -216,24 +226,29 @@ impl AppendTimes {
         self.latest_append.store(now.monotonic.0, Ordering::Release);
     }
 
-    /// Takes a sample if one is due. Returns whether [`Self::store`] is due too. The caller must hold the writer lock.
-    pub(crate) fn sample_if_due(&self, now: ClockReading) -> bool {
+    /// Updates the wall-clock times of the samples, and takes the periodic sample if it is due. The caller must hold
+    /// the writer lock.
+    ///
+    /// Returns whether [`Self::store`] is due. It is after a periodic sample, and after a jump of the wall clock that
+    /// has made the stored times wrong.
+    pub(crate) fn update_samples(&self, now: ClockReading) -> bool {
         let now = self.observe(now);
         let is_behind = self.clock_monitor.period_behind().is_ongoing();
-        let is_confirmed = self.clock_monitor.is_confirmed(now.monotonic);
+        let is_upper_bound_reliable = self.clock_monitor.is_upper_bound_reliable(now.monotonic);
         let mut state = self.state.lock();
         // A sample must not get its final time from a wall clock that is behind, or its records would seem too old.
         if !is_behind {
             state.settle(now);
         }
         // If the clock has jumped back by mistake, correct times seem to be in the future. So wait for confirmation.
-        if is_confirmed {
+        if is_upper_bound_reliable {
             state.correct_future_times(now);
         }
         if state.has_outdated_times(now) {
             return true;
         }
-        if now.monotonic < state.next_sample || state.stored_end == self.published.high_watermark() {
+        let is_sample_due = now.monotonic >= state.next_sample && state.stored_end != self.published.high_watermark();
+        if !is_sample_due {
             return false;
         }
         state.next_sample = now.monotonic.after(SAMPLE_INTERVAL);
@@ -251,8 +266,9 @@ impl AppendTimes {
         }
         let now = self.clock.now();
         self.load(now);
+        // Do not wait for the rest of the sample interval.
         self.state.lock().next_sample = now.monotonic;
-        if self.sample_if_due(now) {
+        if self.update_samples(now) {
             self.store(now);
         }
     }
@@ -289,8 +305,8 @@ impl AppendTimes {
         let stored = self.read(&view, offsets.log_end);
         let behind = self.clock_monitor.period_behind();
         let corrected: Vec<_> = stored.iter().map(|&(end, time)| (end, behind.correct_append_time(time))).collect();
-        // Corrected times must be stored again, because the monitor remembers only the latest period in which the
-        // clock was behind.
+        // If any time was corrected, the file counts as covering no records, so that it is written again. That is
+        // necessary because the monitor remembers only the latest period in which the clock was behind.
         let stored_end = match stored.last() {
             Some(&(end, _)) if corrected == stored => end,
             _ => Offset::ZERO,
@@ -387,11 +403,20 @@ impl State {
     /// from a clock that was ahead, and has since been corrected.
     fn correct_future_times(&mut self, now: Now) {
         let limit = now.wall.latest + JUMP_CONFIRMATION;
+        let mut has_corrected = false;
         for sample in self.samples.iter_mut().filter(|sample| sample.wall.is_some_and(|wall| wall > limit)) {
             sample.wall = Some(now.wall.latest - now.monotonic.since(sample.monotonic));
-            self.stored_end = Offset::ZERO;
-            self.next_sample = now.monotonic;
+            has_corrected = true;
         }
+        if has_corrected {
+            self.invalidate_file(now);
+        }
+    }
+
+    /// Notes that the file has correct times for no records, and makes the next sample and write due at once.
+    const fn invalidate_file(&mut self, now: Now) {
+        self.stored_end = Offset::ZERO;
+        self.next_sample = now.monotonic;
     }
 
     /// Returns whether the file has outdated times: the wall clock has jumped since the last write, and the newest

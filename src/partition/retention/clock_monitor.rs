@@ -106,7 +106,7 @@ impl ClockMonitor {
             Some((checkpoint, _)) => PreviousRun::Known(checkpoint),
             None if is_empty() => PreviousRun::None,
             None => match last_modification(storage, &self.directory) {
-                Some(trusted) if is_behind(now.wall, trusted) => {
+                Some(trusted) if is_clearly_before(now.wall, trusted) => {
                     PreviousRun::Known(ClockCheckpoint { trusted, ..ClockCheckpoint::default() })
                 }
                 _ => PreviousRun::Unknown,
@@ -131,13 +131,17 @@ impl ClockMonitor {
         self.state.lock().behind
     }
 
-    /// Returns whether no jump is waiting for confirmation, or this run has already confirmed a forward jump.
-    pub(super) fn is_confirmed(&self, now: MonotonicTime) -> bool {
+    /// Returns whether the caller may conclude that a time far beyond [`WallBounds::latest`] is wrong.
+    ///
+    /// That holds if no jump is waiting for confirmation. It also holds once this run has confirmed a forward jump,
+    /// such as the time since the previous run. The trusted time then comes from a clock that has lasted, and a further
+    /// unconfirmed jump cannot take `latest` below the trusted time.
+    pub(super) fn is_upper_bound_reliable(&self, now: MonotonicTime) -> bool {
         let state = self.state.lock();
         let Some(current) = state.checkpoint(now) else { return false };
         // The trusted time gets ahead of the monotonic clock only through a confirmed forward jump.
         let trusted_without_jumps = state.previous_checkpoint().trusted + now.since(state.opened_at);
-        let has_confirmed_forward_jump = is_behind(trusted_without_jumps, current.trusted);
+        let has_confirmed_forward_jump = is_clearly_before(trusted_without_jumps, current.trusted);
         current.jump_ms == 0 || has_confirmed_forward_jump
     }
 
@@ -208,45 +212,59 @@ impl ClockMonitor {
 
 impl State {
     fn observe(&mut self, now: ClockReading) -> WallBounds {
-        let reading = match self.source {
-            TimeSource::OwnClock => WallBounds::exactly(now.wall),
-            TimeSource::Cluster(Some((time, received_at))) => {
-                // Shift the answer from its arrival to `now`. That can be a shift backwards, because a thread that the
-                // disk has blocked may have read the clock long before the answer arrived.
-                let time = time.after(now.monotonic.since(received_at)).before(received_at.since(now.monotonic));
-                // The answer was on its way for a while, so a correct clock is more exact.
-                if time.agrees_with(now.wall) { WallBounds::exactly(now.wall) } else { time }
-            }
+        let Some(source_time) = self.read_source(now) else {
             // Until the controller answers, only the monotonic clock advances the trusted time.
-            TimeSource::Cluster(None) => {
-                let earliest = self.previous_checkpoint().trusted + now.monotonic.since(self.opened_at);
-                return WallBounds { earliest, latest: earliest.max(now.wall) };
-            }
+            let earliest = self.previous_checkpoint().trusted + now.monotonic.since(self.opened_at);
+            return WallBounds { earliest, latest: earliest.max(now.wall) };
         };
-        let own_time = now.wall;
-        let now = ClockReading { wall: reading.earliest, ..now };
-        let resumed = match self.previous_run {
-            PreviousRun::None => JumpDetector::trusting(now),
-            PreviousRun::Unknown | PreviousRun::Known(_) => {
-                JumpDetector::resume(self.previous_checkpoint(), self.opened_at, now)
-            }
-        };
-        let bounds = self.detector.get_or_insert(resumed).observe(now);
-        match self.source {
-            TimeSource::OwnClock => self.track_period_behind(own_time, bounds.latest, bounds.latest),
-            // Append times follow the cluster's time, so the node's own clock affects only its files.
-            TimeSource::Cluster(_) => self.track_period_behind(own_time, reading.earliest, UNKNOWN),
-        }
-        WallBounds { latest: bounds.latest.max(reading.latest), ..bounds }
+        let bounds = self.detect_jumps(ClockReading { wall: source_time.earliest, ..now });
+        self.track_period_behind(now.wall, source_time, bounds);
+        WallBounds { earliest: bounds.earliest, latest: bounds.latest.max(source_time.latest) }
     }
 
-    /// Begins a [`PeriodBehind`] at `start` if `own_time` has fallen behind `expected`, and ends it once it has caught
-    /// up.
-    fn track_period_behind(&mut self, own_time: Timestamp, expected: Timestamp, start: Timestamp) {
-        match (self.behind.is_ongoing(), is_behind(own_time, expected)) {
-            (false, true) => self.behind = PeriodBehind { start, end: UNKNOWN },
-            (true, false) => self.behind.end = expected,
-            _ => {}
+    /// Returns the time that the source shows at `now`, or `None` if the controller has not answered yet.
+    fn read_source(&self, now: ClockReading) -> Option<WallBounds> {
+        match self.source {
+            TimeSource::OwnClock => Some(WallBounds::exactly(now.wall)),
+            TimeSource::Cluster(Some((answer, received_at))) => {
+                // Shift the answer from its arrival to `now`. That can be a shift backwards, because a thread that the
+                // disk has blocked may have read the clock long before the answer arrived.
+                let shifted = answer.after(now.monotonic.since(received_at)).before(received_at.since(now.monotonic));
+                // The answer was on its way for a while, so a correct clock is more exact.
+                Some(if shifted.agrees_with(now.wall) { WallBounds::exactly(now.wall) } else { shifted })
+            }
+            TimeSource::Cluster(None) => None,
+        }
+    }
+
+    /// Passes a reading of the source to the detector, which the first reading creates. Returns the earlier and the
+    /// later of the reading and the trusted time.
+    fn detect_jumps(&mut self, reading: ClockReading) -> WallBounds {
+        let initial = match self.previous_run {
+            PreviousRun::None => JumpDetector::trusting(reading),
+            PreviousRun::Unknown | PreviousRun::Known(_) => {
+                JumpDetector::resume(self.previous_checkpoint(), self.opened_at, reading)
+            }
+        };
+        self.detector.get_or_insert(initial).observe(reading)
+    }
+
+    /// Begins a [`PeriodBehind`] if `own_time`, the time on this machine's clock, has fallen behind. Ends the period
+    /// once that clock has caught up. `bounds` is the result of [`Self::detect_jumps`] for `source_time`.
+    fn track_period_behind(&mut self, own_time: Timestamp, source_time: WallBounds, bounds: WallBounds) {
+        let (expected, first_affected_append) = match self.source {
+            TimeSource::OwnClock => (bounds.latest, Some(bounds.latest)),
+            // Append times follow the cluster's time, so the node's own clock affects only the times of its files.
+            TimeSource::Cluster(_) => (source_time.earliest, None),
+        };
+        let was_behind = self.behind.is_ongoing();
+        let is_behind = is_clearly_before(own_time, expected);
+        if is_behind && !was_behind {
+            // `UNKNOWN` is the highest timestamp. As the start, it makes the period affect no append time. As the end,
+            // it marks the period as ongoing.
+            self.behind = PeriodBehind { start: first_affected_append.unwrap_or(UNKNOWN), end: UNKNOWN };
+        } else if was_behind && !is_behind {
+            self.behind.end = expected;
         }
     }
 
@@ -276,7 +294,7 @@ fn new_jump_ms(before: Option<i64>, after: i64) -> Option<i64> {
 }
 
 /// Returns whether `time` is earlier than `expected` by more than a drift.
-fn is_behind(time: Timestamp, expected: Timestamp) -> bool {
+fn is_clearly_before(time: Timestamp, expected: Timestamp) -> bool {
     time < expected && time.0.abs_diff(expected.0) > MAX_DRIFT_MS
 }
 

@@ -312,7 +312,7 @@ impl PartitionRetention {
             summaries_of(&self.published.view(), self.published.log_end()).take(reasons.len()).collect();
         drop(writer);
         #[cfg(feature = "tiering")]
-        self.delete_remote(&summaries, start)?;
+        self.advance_tier_start(&summaries, start)?;
         let start = start.max(self.published.view().local_log_start);
         let result = self.delete_segments(&summaries, start);
         let view = self.published.view();

@@ -5,6 +5,11 @@
 //! the local log start offset as one more segment, called a *remote span*. The *tier file* is the local file that
 //! records where the log starts, and how far it is uploaded. The *local retention* is the size and age up to which
 //! segments stay on the disk.
+//!
+//! The *tier's start* is the start offset in the tier file. The log starts at the lower of the tier's start and the
+//! local log start offset. With a tier's start of 100 and a local log start offset of 300, the log starts at 100, and
+//! the offsets 100..300 are only in the object store. Eviction raises only the local offset. Deletion raises the tier's
+//! start first, and then the local offset if that is lower.
 
 use std::time::Duration;
 
@@ -30,6 +35,15 @@ struct TieredRetention<'a> {
     tier: TierState,
 }
 
+/// What the topic's retention is about to delete, oldest first.
+#[derive(Default)]
+struct TieredPlan {
+    /// The remote spans.
+    remote: Vec<DeletedSegment>,
+    /// The reason for each of the segments on the disk, which follow the remote spans.
+    local: DeletionPlan,
+}
+
 impl<'a> TieredRetention<'a> {
     /// Returns `None` unless the partition is tiered.
     fn new(local: &'a PartitionRetention) -> Option<Self> {
@@ -45,29 +59,23 @@ impl<'a> TieredRetention<'a> {
     ) -> Result<Vec<DeletedSegment>> {
         let local = self.local;
         let log_end = local.published.log_end();
-        let (remote, mut reasons) = self.deletion_plan(ages, progress, age_limit)?;
-        if reasons.is_empty() {
+        let mut plan = self.deletion_plan(ages, progress, age_limit)?;
+        if plan.remote.is_empty() && plan.local.is_empty() {
             return Ok(Vec::new());
         }
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if local.flusher.needs_flush() {
             skip_if_disk_full(local.flusher.flush())?;
         }
-        // The plan starts with the remote spans, whose reasons stay in `reasons`.
-        let mut local_reasons = reasons.split_off(remote.len().min(reasons.len()));
-        let mut start = local.published.view().log_start();
-        let mut deleted = Vec::new();
-        for (span, reason) in remote.iter().zip(reasons) {
-            let SegmentSummary { base_offset, end_offset, bytes } = span.summary;
-            deleted.push(DeletedSegment { base_offset, end_offset, bytes, reason });
-            start = end_offset;
-        }
+        let log_start = local.published.view().log_start();
+        let start = plan.remote.last().map_or(log_start, |span| span.end_offset);
+        let mut deleted = plan.remote;
         let writer = local.lock_writer()?;
         if local.published.log_end() != log_end {
             // The plan has not seen the records that were appended since, so keep their segments.
-            local_reasons.truncate(local.published.view().segment_index(log_end));
+            plan.local.truncate(local.published.view().segment_index(log_end));
         }
-        match local.delete_oldest_segments(writer, &local_reasons, start) {
+        match local.delete_oldest_segments(writer, &plan.local, start) {
             Ok(segments) => deleted.extend(segments),
             // The remote records are gone and must be reported. The next call retries the local ones.
             Err(_) if !deleted.is_empty() && local.published.view().log_start() >= start => {}
@@ -77,13 +85,13 @@ impl<'a> TieredRetention<'a> {
         Ok(deleted)
     }
 
-    /// Returns the remote spans, and a plan that covers first those and then the segments.
+    /// Applies the rules of retention to the remote spans and the segments, as one list.
     fn deletion_plan(
         &self,
         ages: RecordAges<'_>,
         progress: Option<GroupProgress<'_>>,
         age_limit: AgeLimit,
-    ) -> Result<(Vec<RemoteSpan>, DeletionPlan)> {
+    ) -> Result<TieredPlan> {
         let writer = self.local.lock_writer()?;
         let is_following = writer.is_follower() || self.tier.config.access == BucketAccess::ReadReplica;
         let mut policy = if is_following { RetentionPolicy::default() } else { RetentionPolicy::from(writer.config()) };
@@ -101,13 +109,23 @@ impl<'a> TieredRetention<'a> {
         let mut summaries: Vec<_> = remote.iter().map(|span| span.summary).collect();
         summaries.extend(summaries_of(&view, offsets.log_end));
         let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
-        let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, |end| ages.below(end));
-        if is_estimated && plan.len() <= remote.len() {
+        let reasons = rules::plan(summaries.into_iter(), total_bytes, policy, limits, |end| ages.below(end));
+        if is_estimated && reasons.len() <= remote.len() {
             // Without the manifest, the remote span is only an estimate. The plan deletes no local segment, and so
             // frees no disk space. It can therefore wait for the manifest.
-            return Ok((remote, DeletionPlan::new()));
+            return Ok(TieredPlan::default());
         }
-        Ok((remote, plan))
+        let mut plan = TieredPlan::default();
+        for (index, reason) in reasons.into_iter().enumerate() {
+            match remote.get(index) {
+                Some(span) => {
+                    let SegmentSummary { base_offset, end_offset, bytes } = span.summary;
+                    plan.remote.push(DeletedSegment { base_offset, end_offset, bytes, reason });
+                }
+                None => plan.local.push(reason),
+            }
+        }
+        Ok(plan)
     }
 
     /// Requests the uploads and evictions that the local retention calls for.
@@ -133,17 +151,12 @@ impl<'a> TieredRetention<'a> {
         self.save_tier()
     }
 
-    /// Returns the limits for evicting the segments below `end`. Eviction reuses the rules for deletion, which keep
-    /// everything from `high_watermark` on, so that field holds the offset at which eviction must stop.
+    /// Returns the limits for evicting the segments below `end`. Eviction selects them with the rules for deletion.
     fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
         let is_compacted = self.local.lock_writer()?.settings().is_compacted();
-        Ok(DeletionLimits {
-            log_start: Offset::ZERO,
-            high_watermark: end.min(self.local.published.last_stable()),
-            // A compacted partition evicts nothing, which a pin at offset 0 expresses.
-            pinned: if is_compacted { Some(Offset::ZERO) } else { None },
-            group_hold: None,
-        })
+        let stable_end = end.min(self.local.published.last_stable());
+        // A compacted partition evicts nothing.
+        Ok(limits_up_to(if is_compacted { Offset::ZERO } else { stable_end }))
     }
 
     /// Returns the leading segments that are uploaded, end at or below `end`, and may leave the disk.
@@ -174,13 +187,15 @@ impl<'a> TieredRetention<'a> {
         local.dir.sync_directory()
     }
 
-    /// Stores the state of the tier, with the current log start offset as the tier's start.
+    /// Saves the tier file, with the current log start offset as the tier's start.
     ///
     /// This undoes an unfinished deletion. Suppose that one has raised the tier's start to 500, and has failed while
-    /// the segments still start at 300. The log starts at the lower of the two. If the tier's start stayed at 500, an
-    /// eviction up to 400 would raise the log start offset to 400, and so delete records.
+    /// the segments still start at 300. The log then starts at 300. If the tier's start stayed at 500, an eviction up
+    /// to 400 would raise the log start offset to 400, and so delete records.
     fn save_tier(&self) -> Result<()> {
         let tiered_offset = self.local.dir.tier.with_state(|state| state.tiered_offset).unwrap_or_default();
+        // The file also records that the uploaded records are synced on this disk. Otherwise, after a power loss,
+        // recovery could mistake a corrupt uploaded batch for the start of an unsynced tail, and cut the newer records.
         self.local.lock_writer()?.tier().record_sync(tiered_offset);
         let log_start = self.local.published.view().log_start();
         self.local.set_tier_start(log_start)
@@ -255,15 +270,16 @@ impl PartitionRetention {
         (end > self.published.view().local_log_start).then_some(end)
     }
 
-    /// Deletes the remote records below `start` and below the end of `planned`, which are about to be deleted too.
-    pub(super) fn delete_remote(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
+    /// Raises the tier's start to `start` or to the end of `planned`, whichever is higher. `planned` holds the local
+    /// segments that are about to be deleted. This takes the remote records out of the log, but removes no object.
+    pub(super) fn advance_tier_start(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
         if self.dir.tier.id().is_none() {
             return Ok(());
         }
         self.set_tier_start(start.max(end_of(planned)))
     }
 
-    /// Durably makes the log start at `start`, or at the local log start offset while that is lower.
+    /// Durably sets the tier's start, and publishes it to readers.
     fn set_tier_start(&self, start: Offset) -> Result<()> {
         self.dir.tier.save(start)?;
         let mut writer = self.lock_writer()?;
@@ -272,6 +288,13 @@ impl PartitionRetention {
     }
 }
 
+/// Returns limits whose only constraint is that a segment must end at or below `end`.
+const fn limits_up_to(end: Offset) -> DeletionLimits {
+    DeletionLimits { log_start: Offset::ZERO, high_watermark: end, pinned: None, group_hold: None }
+}
+
+/// Returns the offset below which `segments` lie. For an empty list it is 0, below which there is nothing to upload,
+/// evict or delete.
 fn end_of(segments: &[SegmentSummary]) -> Offset {
     segments.last().map_or(Offset::ZERO, |last| last.end_offset)
 }

@@ -53,8 +53,8 @@ pub(crate) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the ma
 /// Performs all changes to the log. The mutex around it is the writer lock.
 ///
 /// Callers check the partition's health after acquiring the lock, and wake readers after releasing it. The exceptions
-/// are [`Self::complete_deletion`] and [`Self::delete_first_segment`], which wake the readers without help from the
-/// caller.
+/// are the methods that move the log start offset, which wake the readers themselves: [`Self::complete_deletion`],
+/// [`Self::delete_first_segment`] and [`Self::publish_tier_start`].
 pub(crate) struct Writer {
     config: PartitionConfig,
     pub(crate) log: LocalLog,
@@ -63,7 +63,8 @@ pub(crate) struct Writer {
     pub(super) journal: JournalState,
     pub(super) roll_state: RollState,
     quota: Option<QuotaShare>,
-    /// The number of *rewinds*: truncations and reopens.
+    /// The number of *rewinds*: truncations and reopens. The reset count of `flush` is a separate counter, which also
+    /// advances for a truncation that is rejected, and several times during one that succeeds.
     rewind_count: u64,
     /// The value of `rewind_count` at the last append.
     rewind_count_at_append: u64,
@@ -161,19 +162,15 @@ impl Writer {
         self.rewind_count
     }
 
-    /// Applies `config`. If that needs a flush but the partition is poisoned, keeps the old durability and fails.
+    /// Applies `config`. If its durability needs a flush but the partition is poisoned, applies all other settings,
+    /// keeps the old durability, and returns the partition's error.
     pub(crate) fn set_config(&mut self, mut config: PartitionConfig) -> Result<ConfigOutcome> {
         if config.retention != self.config.retention {
             self.first_held_offset = None;
         }
         let was_sync_required = self.settings.requires_sync();
         let compacts = config.cleanup_policy.compacts();
-        let will_require_sync = self.settings.would_require_sync(config.durability);
-        let enables_sync = !was_sync_required && will_require_sync;
-        // If syncs were required already, this shows that the flush after an earlier change has not succeeded.
-        let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
-        let needs_flush = enables_sync || (will_require_sync && has_visible_unsynced);
-        let outcome = if needs_flush {
+        let outcome = if self.needs_flush_for(&config, was_sync_required) {
             self.health.check_open().map(|()| ConfigOutcome::NeedsFlush)
         } else {
             Ok(ConfigOutcome::Applied)
@@ -195,6 +192,14 @@ impl Writer {
             self.high_watermark.mark_durable(self.published.log_end());
         }
         outcome
+    }
+
+    /// Returns whether a change to `config` must be followed by a flush.
+    fn needs_flush_for(&self, config: &PartitionConfig, was_sync_required: bool) -> bool {
+        let will_require_sync = self.settings.would_require_sync(config.durability);
+        // If syncs were required already, this shows that the flush after an earlier change has not succeeded.
+        let has_visible_unsynced = self.published.high_watermark() > self.flush.synced_offset();
+        will_require_sync && (!was_sync_required || has_visible_unsynced)
     }
 
     /// Starts or stops counting the partition's size towards the log's disk quota.
@@ -608,7 +613,7 @@ impl Writer {
     pub(super) fn begin_truncation(&mut self) -> Result<()> {
         self.finish_roll()?;
         self.rewind_count += 1;
-        self.append_times.record_break();
+        self.append_times.sample_at_log_end();
         self.roll_state.reset();
         self.journal.set_tail_start(0);
         mutants::inject!(CLUSTER_JOURNAL_REPLAYS_TRUNCATED, return Ok(()));
@@ -871,17 +876,16 @@ impl Writer {
         self.producers.write_snapshot(self.metadata.flags());
         self.metadata.flush_flags()?;
 
-        let are_records_synced = self.flush.synced_offset() >= end;
-        let is_directory_synced = self.log.unsynced_directory_version().is_none();
-        let is_synced = are_records_synced
-            && !self.has_journal_only_records()
-            && self.log.unsynced_sealed().is_empty()
-            && is_directory_synced;
-        let has_outdated_epochs = self.dir.epoch_checkpoint.is_outdated() || self.metadata.has_forgotten_epochs();
-        // A log can have thousands of idle partitions, so skip the fsyncs if nothing changed.
-        let has_changed = was_trimmed || !is_synced || has_outdated_epochs;
-        // An unmanaged partition is one outside a `Log`, and always syncs.
-        if has_changed || self.dir.kind == PartitionKind::Unmanaged {
+        let unsynced = UnsyncedAtShutdown {
+            records: self.flush.synced_offset() < end,
+            directory: self.log.unsynced_directory_version().is_some(),
+            other_changes: was_trimmed
+                || self.has_journal_only_records()
+                || !self.log.unsynced_sealed().is_empty()
+                || self.dir.epoch_checkpoint.is_outdated()
+                || self.metadata.has_forgotten_epochs(),
+        };
+        if unsynced.needs_segment_sync(self.dir.kind) {
             self.log.sync_segments()?;
             // The journal's entries are still needed if a concurrent sync has failed.
             self.health.check_open()?;
@@ -895,15 +899,7 @@ impl Writer {
             // This syncs the directory too.
             return self.journal.remove_stamp(&self.dir);
         }
-        let needs_directory_sync = if self.dir.kind == PartitionKind::Unmanaged {
-            // An unmanaged partition syncs this directory anyway when it writes its checkpoints, which is early enough
-            // for most files. Only a segment's name must be durable sooner, before the recovery point passes its
-            // records. If those records already count as synced, the name is durable too.
-            !are_records_synced && !is_directory_synced
-        } else {
-            has_changed || has_new_snapshots
-        };
-        if needs_directory_sync {
+        if unsynced.needs_directory_sync(self.dir.kind, has_new_snapshots) {
             self.dir.sync_directory()?;
         }
         Ok(())
@@ -1028,6 +1024,7 @@ impl Writer {
         let view = self.published.view();
         if view.tier_start != start {
             self.published.update_view(|view| view.tier_start = start);
+            // The local log is unchanged. This drops the leader epochs below the new start, and wakes the readers.
             self.publish_log_start(0, view.local_log_start);
         }
     }
@@ -1035,5 +1032,37 @@ impl Writer {
     /// Returns the offset at which compaction must wait for an upload.
     pub(crate) fn cleanable_end(&self) -> Offset {
         self.dir.tier.cleanable_end()
+    }
+}
+
+/// What a shutdown finds unsynced. A log can have thousands of idle partitions, which must close without an fsync.
+struct UnsyncedAtShutdown {
+    /// The synced offset is below the log end offset.
+    records: bool,
+    /// A file has been created, renamed or removed since the last directory sync.
+    directory: bool,
+    /// A segment's file has other unsynced changes, or the checkpoint of the leader epochs must be written.
+    other_changes: bool,
+}
+
+impl UnsyncedAtShutdown {
+    const fn any(&self) -> bool {
+        self.records || self.directory || self.other_changes
+    }
+
+    fn needs_segment_sync(&self, kind: PartitionKind) -> bool {
+        // An unmanaged partition is one outside a `Log`, and always syncs.
+        self.any() || kind == PartitionKind::Unmanaged
+    }
+
+    fn needs_directory_sync(&self, kind: PartitionKind, has_new_snapshots: bool) -> bool {
+        if kind == PartitionKind::Unmanaged {
+            // An unmanaged partition syncs this directory anyway when it writes its checkpoints, which is early enough
+            // for most files. Only a segment's name must be durable sooner, before the recovery point passes its
+            // records. If those records already count as synced, the name is durable too.
+            self.records && self.directory
+        } else {
+            self.any() || has_new_snapshots
+        }
     }
 }
