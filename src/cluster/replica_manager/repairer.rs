@@ -485,7 +485,8 @@ pub(super) fn register_handlers(router: &Router, executor: &Arc<Executor>, regis
         let replica = replicas.get(PartitionId::new(request.topic_id, request.partition));
         async move {
             let replica = replica.ok_or(Error::Other(OtherError::UnknownTopicId { id: request.topic_id }))?;
-            let producer_snapshot = replica.partition().replication().deleted_batches(request.log_start_offset);
+            let producer_snapshot =
+                replica.partition().replication().snapshot_of_producers_below(request.log_start_offset);
             Ok(DeletedBatchesResponse { producer_snapshot })
         }
     });

@@ -175,6 +175,12 @@ impl PartitionReplication<'_> {
 
     /// Lets compaction raise the tombstone horizon up to `offset`, even past the end of a replica's log. That replica
     /// must then copy the whole log again.
+    ///
+    /// This removes no tombstone by itself: only [`Self::set_fully_replicated_offset`] allows that. Suppose that an
+    /// absent follower has stopped at offset 100, and that the other replicas are at 500. The leader sets this limit to
+    /// 500, and leaves the fully replicated offset at 100. Compaction raises the horizon, but keeps the tombstones from
+    /// 100 on. The follower must now copy the whole log anyway, so the leader stops counting it, and raises the fully
+    /// replicated offset to 500. A later round can then remove those tombstones.
     pub(crate) fn set_horizon_limit(&self, offset: Offset) {
         self.inner.settings.set_horizon_limit(offset);
     }
@@ -247,8 +253,12 @@ impl PartitionReplication<'_> {
         Ok(Some(self.complete_snapshot(producers, start)))
     }
 
-    /// Returns a snapshot of the producers whose last batch is below `start`, for a replica that starts there.
-    pub(crate) fn deleted_batches(&self, start: Offset) -> Bytes {
+    /// Returns a snapshot of the producers whose last batch is below `start`, for a replica that starts there. A
+    /// replica asks its peers for this after a repair, because it cannot replay the batches that it has deleted.
+    ///
+    /// Unlike [`Self::snapshot_for_restart`], this uses only the producer state in memory, and does not block on the
+    /// disk. It therefore omits a producer that has also written at or after `start`.
+    pub(crate) fn snapshot_of_producers_below(&self, start: Offset) -> Bytes {
         self.complete_snapshot(ProducerState::default(), start.min(self.inner.published.high_watermark()))
     }
 
@@ -259,7 +269,7 @@ impl PartitionReplication<'_> {
         snapshot_codec::encode(&producers.for_retries()).into()
     }
 
-    /// Adds another replica's [`Self::deleted_batches`] to the producer state in memory.
+    /// Adds another replica's [`Self::snapshot_of_producers_below`] to the producer state in memory.
     pub(crate) fn restore_producers(&self, snapshot: &[u8]) -> Result<()> {
         let mut known = parse_snapshot(snapshot, Offset::MAX)?;
         if known.iter().len() == 0 {
