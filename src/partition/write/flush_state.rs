@@ -79,7 +79,8 @@ impl FlushState {
     /// Advances the reset count for a log truncated to `new_end`.
     pub(crate) fn truncate(&self, new_end: Offset) {
         let synced_offset = self.synced_offset().min(new_end);
-        self.group_commit.reset(synced_offset.0, new_end.0);
+        let retained_end = new_end;
+        self.group_commit.reset(synced_offset.0, retained_end.0);
         self.scheduler.cancel();
     }
 
@@ -89,7 +90,9 @@ impl FlushState {
         self.scheduler.cancel();
         self.reopens.add(Reopen { previous_reset_count: self.reset_count(), log_end });
         let retained_end = self.synced_offset().min(log_end);
-        self.group_commit.reset(log_end.0, retained_end.0);
+        // Recovery has synced the whole log.
+        let synced_offset = log_end;
+        self.group_commit.reset(synced_offset.0, retained_end.0);
     }
 }
 

@@ -400,6 +400,8 @@ impl JournalClient for Flusher {
         &self.dir.path
     }
 
+    /// Returns the unsynced end of the active segment for the journal to copy. After `None`, the records stay unsynced
+    /// until a later commit of the journal takes them, or until the partition syncs its own files.
     fn begin_commit(&self) -> Option<UnsyncedTail> {
         // Waiting for the lock would let one slow partition delay all the others.
         let Some(mut writer) = self.writer.try_lock() else {
@@ -409,7 +411,9 @@ impl JournalClient for Flusher {
         if self.health.check_open().is_err() {
             return None;
         }
-        if !self.state.running_syncs.have_all_succeeded() && self.deadline().is_some() {
+        // A sync of the whole log cancels the deadline when it begins, and the next append sets a new one.
+        let has_new_appends = || self.deadline().is_some();
+        if !self.state.running_syncs.have_all_succeeded() && has_new_appends() {
             // A sync of the segment is running or has failed, so the journal cannot take the new appends yet. Offer
             // them to its next commit. Otherwise, whenever the journal syncs this segment to free its own space, the
             // appends during that sync would need a second sync of the segment.

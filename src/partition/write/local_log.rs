@@ -181,7 +181,15 @@ impl LocalLog {
     }
 
     /// Returns whether the base offset of the active segment is wrong for a batch that starts at `base`. A failed
-    /// append can leave such a segment, which is then empty.
+    /// append can leave such a segment, because it creates the segment before it writes.
+    ///
+    /// Suppose that an empty log ends at offset 25:
+    ///
+    /// - A failed append of the batch 40..50 leaves a segment at 40, which starts after a batch at 25. Only an empty
+    ///   segment can start after the next batch.
+    /// - A failed append of the batch 20..30 leaves an empty segment at 20, which starts too early for a batch at 25.
+    ///
+    /// A segment at the log end offset never starts too early. The one at 25 accepts a batch at 40, after a gap.
     #[inline]
     fn is_active_misplaced(&self, base: Offset) -> bool {
         let active = &self.files.active;
@@ -333,6 +341,8 @@ impl LocalLog {
         let _ = self.files.active.preallocate(bytes, end - size);
     }
 
+    /// Returns whether [`Self::preallocate_unsynced`] writes zeros. Applies to a partition that requires no syncs. Each
+    /// sync of its whole log resets `appended_bytes`, which therefore counts the unsynced bytes.
     fn has_many_unsynced_bytes(&self) -> bool {
         self.appended_bytes.min(self.files.active.size()) >= UNSYNCED_PREALLOCATION_START_BYTES
     }
@@ -447,6 +457,9 @@ impl LocalLog {
 
     /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery
     /// removes any that remain below the log start offset.
+    ///
+    /// `deletion` is `Recorded` if a durable log start offset or a committed swap already shows on disk that the
+    /// segments are obsolete. It is `Unrecorded` if they remain part of the log until their `.log` files are gone.
     fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>], deletion: Deletion) -> Result<()> {
         if !deleted.is_empty() {
             self.files.directory_dirty = true;
@@ -513,8 +526,11 @@ impl LocalLog {
         }
     }
 
-    /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. The two differ
-    /// if `new_end` is inside a batch. Returns the remaining segments for the caller to publish.
+    /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. Returns the
+    /// remaining segments for the caller to publish.
+    ///
+    /// The two offsets are equal unless `new_end` is inside a batch. To truncate at 27 inside the batch 20..30,
+    /// `boundary` is 30. That batch stays whole until [`Self::replace_last_batch`] shortens it.
     pub(crate) fn truncate(
         &mut self,
         view: &LogSegments,
@@ -606,18 +622,18 @@ impl LocalLog {
         dir.sync_directory()
     }
 
-    /// Truncates a segment durably and makes it the active one.
+    /// Durably removes a segment's batches from `boundary` onwards, and makes it the active segment.
     fn truncate_segment(
         &mut self,
         reader: &Arc<SegmentReader>,
-        new_end: Offset,
+        boundary: Offset,
         bounds: &ReadBounds<'_>,
     ) -> Result<()> {
         if !Arc::ptr_eq(reader, self.files.active.reader()) {
             self.files.active = Segment::reopen_for_append(reader)?;
         }
         self.files.unsynced.retain(|other| !Arc::ptr_eq(reader, other));
-        self.files.active.truncate(new_end, bounds)?;
+        self.files.active.truncate(boundary, bounds)?;
         self.files.active.reader().sync()?;
         self.dir.sync_directory()
     }

@@ -1,5 +1,8 @@
 //! Changes a partition's log to match its *manifest*, the object in the bucket that lists the uploaded records and
 //! their leader epochs.
+//!
+//! The *tier file* is a local file of the partition. It stores the log start offset, which can be below the first local
+//! record, the tiered offset, and how far the log is synced.
 
 use super::roll::Roll;
 use super::truncate::Truncation;
@@ -29,15 +32,15 @@ impl TierWriter<'_> {
     /// Durably replaces the log with an empty one at the end of `manifest`, where it has the state `producers`. The
     /// caller must poison the partition if this fails.
     pub(crate) fn restart(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
-        let start = manifest.end;
-        if start < self.writer.published.view().local_log_start {
+        let tiered_offset = manifest.end;
+        if tiered_offset < self.writer.published.view().local_log_start {
             // The new producer snapshot will be below the old log's start. Empty that log and move it to offset 0
             // first. Otherwise, after a crash, recovery would apply the new snapshot to the old log.
             Truncation::new(self.writer).restart(Offset::ZERO, ProducerState::default())?;
         }
         let local_start = self.writer.published.view().local_log_start;
         let mut truncation = Truncation::new(self.writer);
-        truncation.delete_all_segments(start)?;
+        truncation.delete_all_segments(tiered_offset)?;
         let writer = &mut *truncation.writer;
         // A crash from here on leaves an empty log at the old local start, so keep the snapshot at that offset.
         if writer.producers.has_snapshot(local_start) {
@@ -45,19 +48,20 @@ impl TierWriter<'_> {
         } else {
             writer.producers.clear()?;
         }
-        truncation.install_producers(start, producers)?;
+        truncation.install_producers(tiered_offset, producers)?;
         let writer = &mut *truncation.writer;
         writer.metadata.set_truncated_epochs(epochs_of(manifest))?;
-        writer.dir.tier.with_state(|state| state.tiered_offset = start);
+        writer.dir.tier.with_state(|state| state.tiered_offset = tiered_offset);
         writer.dir.tier.save(manifest.log_start)?;
         // On a full disk, `save` succeeds without creating the tier file. Only that file records that the log starts
         // below its first local offset, so the restart cannot do without it.
-        if !writer.dir.tier.requires_file() {
+        let has_tier_file = writer.dir.tier.requires_file();
+        if !has_tier_file {
             return Err(Error::io("create a file in", &writer.dir.path, std::io::ErrorKind::StorageFull.into()));
         }
-        truncation.start_empty_log(start)?;
+        truncation.start_empty_log(tiered_offset)?;
         truncation.writer.producers.prune_snapshots();
-        trace::info!(truncation.writer.dir, "restarted at the tiered offset {start}");
+        trace::info!(truncation.writer.dir, "restarted at the tiered offset {tiered_offset}");
         Ok(())
     }
 
@@ -75,20 +79,30 @@ impl TierWriter<'_> {
         Ok(())
     }
 
-    /// Reloads a log that ends no later than `manifest`, so that recovery reports the remaining offsets as lost. The
-    /// caller must poison the partition if this fails.
-    pub(crate) fn extend_to(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
+    /// Reloads the log, so that recovery reports the offsets from its end to the end of `manifest` as lost. Called when
+    /// the disk lacks records that were uploaded, for example if the log ends at 80 and the manifest at 100.
+    ///
+    /// The log must end no later than `manifest`. The caller must poison the partition if this fails.
+    pub(crate) fn report_lost_end(&mut self, manifest: &Manifest) -> Result<RecoveryReport> {
         self.writer.sync_for_reload()?;
         self.adopt_epochs(manifest, manifest.end)?;
         // Recovery reports the offsets between the log's end and the recovery point as lost. If the log already ends
         // where the manifest does, one more offset stands for an unknown number of records that were never uploaded.
         let end = manifest.end.max(self.writer.published.log_end().plus(1));
         self.writer.dir.checkpoints.write(CheckpointKind::RecoveryPoint, end)?;
+        // State that was built by reading this log, such as a coordinator's, lacks the lost records. Mark it outdated.
         self.writer.dir.corruption.advance_version();
         self.writer.reload()
     }
 
-    /// Takes the leader epochs below `end` from `manifest`, and keeps the later ones. A change requires a replay.
+    /// Takes the leader epochs that start below the offset `end` from `manifest`. Of the local epochs, keeps those that
+    /// are newer than all of these, and makes them start no earlier than `end`.
+    ///
+    /// Suppose that `end` is 100, and that the manifest has epoch 3 from offset 0. The local log has epoch 2 from 0 and
+    /// epoch 5 from 80. The result is epoch 3 from 0 and epoch 5 from 100.
+    ///
+    /// If the epochs change, this notes that the producer state and the transaction indexes must be rebuilt by
+    /// replaying the log, starting no later than `end`.
     pub(crate) fn adopt_epochs(&mut self, manifest: &Manifest, end: Offset) -> Result<()> {
         let mut epochs = LeaderEpochCache::new();
         for &(epoch, start) in manifest.epochs.iter().filter(|(_, start)| *start < end) {

@@ -129,8 +129,8 @@ impl Partition {
         let end = self.log_end_offset();
         if offset < end {
             // A replica must not fetch the records below its log start offset again.
-            let log_start = if self.is_replicated() { LogStart::Keep } else { LogStart::MoveBack };
-            Truncation::new(&mut writer).remove_batches(offset, mode, log_start)?;
+            let start_policy = if self.is_replicated() { LogStart::Keep } else { LogStart::MoveBack };
+            Truncation::new(&mut writer).remove_batches(offset, mode, start_policy)?;
         } else {
             writer.metadata.remove_empty_epoch(end)?;
         }
@@ -222,17 +222,18 @@ impl<'w> Truncation<'w> {
     }
 
     /// Removes the batch that contains `offset` and all later ones.
-    fn remove_batches(mut self, offset: Offset, mode: TruncateMode, log_start: LogStart) -> Result<()> {
+    fn remove_batches(mut self, offset: Offset, mode: TruncateMode, start_policy: LogStart) -> Result<()> {
         let end = self.writer.published.log_end();
         let batch_boundary = self.writer.log.truncation_point(&self.view, offset)?;
-        let new_end = if batch_boundary < self.view.local_log_start && log_start == LogStart::Keep {
+        let new_end = if batch_boundary < self.view.local_log_start && start_policy == LogStart::Keep {
             // Cutting at the boundary would move the log start offset back with it. No local record would remain
             // anyway, so restart the log empty instead.
-            let kept_start = self.view.local_log_start.min(offset);
-            let local_end = batch_boundary.max(kept_start);
+            let local_end = self.view.local_log_start.min(offset);
+            // The restart removes nothing from the object store, so check only the removal of the local records.
             self.check_allowed(local_end, mode)?;
             // A restart forgets the leader epochs and producers of the records that are only in the object store, so
-            // the empty log must start before those records too.
+            // the empty log must start before those records too. If the offsets 10..25 are only in the object store,
+            // truncating at 27 inside the batch 20..30 checks 25, and restarts at 10.
             let start = local_end.min(self.view.log_start());
             self.restart(start, ProducerState::default()).map_err(|error| self.writer.health.poison(error))?;
             start
@@ -432,10 +433,12 @@ impl<'w> Truncation<'w> {
         }
         // A concurrent sync of another file may have poisoned the partition.
         writer.health.check_open()?;
-        let durable = if writer.settings.requires_sync() { new_end } else { writer.published.high_watermark() };
+        // If no syncs are required, the records were durable as soon as they were appended. The sync then gives no
+        // reason to move the high watermark.
+        let advance_to = if writer.settings.requires_sync() { new_end } else { writer.published.high_watermark() };
         if writer.log.unsynced_sealed().is_empty() {
             writer.log.mark_directory_synced();
-            writer.flush.mark_synced(new_end, || writer.high_watermark.mark_durable(durable));
+            writer.flush.mark_synced(new_end, || writer.high_watermark.mark_durable(advance_to));
         }
         writer.high_watermark.refresh_last_stable();
         writer.record_segments();

@@ -18,6 +18,7 @@ mod damage;
 mod rewrite;
 mod sources;
 
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -202,19 +203,22 @@ impl CopyDownloader<'_> {
             self.adopt_log_start(copy)?;
         }
         let local_start = self.partition.local_log_start_offset();
-        let follows_deleted_batches = local_start > Offset::ZERO;
-        if follows_deleted_batches && damaged.start <= local_start {
+        // The batches below the local log start offset have left the disk, so no replay can find their producers.
+        let has_earlier_batches = local_start > Offset::ZERO;
+        let is_start_damaged = damaged.start <= local_start;
+        if has_earlier_batches && is_start_damaged {
             self.adopt_earlier_producers(copy)?;
         }
         let result = Rewrite::run(self.partition, copy, damaged.start);
         if self.partition.is_replicated() {
+            // The caller of `download_missing` replays a replica's log.
             return result;
         }
         // Even a failed rewrite may have replaced segments.
         self.partition.repair().replay_after_repair()?;
         result?;
-        if follows_deleted_batches {
-            // The replay has written its snapshots without the producers of those batches.
+        if has_earlier_batches {
+            // The snapshots that the replay has written lack the producers of the batches below `local_start`.
             skip_if_disk_full(self.partition.inner.lock_writer()?.tier().save_producers())?;
         }
         Ok(())
@@ -276,16 +280,17 @@ impl CopyDownloader<'_> {
 
     fn compare_ends(&self, log_end: Offset, manifest_end: Offset, author: Author) -> LogEnd {
         let has_lost_end = self.partition.dir().has_lost_end(log_end);
-        // After a crash, recovery cannot tell how many records are lost, so it reports one extra offset that stands for
-        // all later ones. Suppose that this is offset 150, so that the log ends at 151. If the manifest ends at 151
-        // too, the download fills offset 150. The log must then be extended again, or the loss would go unreported.
+        // If synced records may be missing after a crash, recovery cannot tell how many. It then reports one extra
+        // offset as lost, which stands for all of them.
         let is_end_unknown = has_lost_end && self.partition.recovery().possible_loss == PossibleLoss::Synced;
-        if log_end > manifest_end || (log_end == manifest_end && !is_end_unknown) {
-            LogEnd::CoversManifest
-        } else if has_lost_end || author == Author::ThisLog {
-            LogEnd::Lost
-        } else {
-            LogEnd::Unexplained
+        match log_end.cmp(&manifest_end) {
+            // Suppose that the extra offset is 150, and that the log and the manifest both end at 151. The download
+            // fills offset 150, after which nothing would report the records that were never uploaded. `extend_to`
+            // therefore makes offset 151 the extra one, and the log ends at 152.
+            Ordering::Equal if is_end_unknown => LogEnd::Lost,
+            Ordering::Equal | Ordering::Greater => LogEnd::CoversManifest,
+            Ordering::Less if has_lost_end || author == Author::ThisLog => LogEnd::Lost,
+            Ordering::Less => LogEnd::Unexplained,
         }
     }
 
@@ -324,7 +329,8 @@ impl CopyDownloader<'_> {
         if is_same { Ok(()) } else { Err(copy.diverged("the manifest and the local log have different records")) }
     }
 
-    /// Reports the offsets from `log_end` to the end of `manifest` as lost, so that new records follow them.
+    /// Reports the offsets from `log_end` to the end of `manifest` as lost, so that new records follow them. If both
+    /// ends are equal, reports one more offset as lost.
     fn extend_to(&self, manifest: &Manifest, log_end: Offset) -> Result<()> {
         let inner = &*self.partition.inner;
         let mut cleaner = inner.cleaner.pause();
@@ -335,7 +341,7 @@ impl CopyDownloader<'_> {
         if self.partition.log_end_offset() != log_end {
             return Err(Error::LogChanged { offset: log_end });
         }
-        let report = writer.tier().extend_to(manifest).map_err(|error| inner.health.poison(error))?;
+        let report = writer.tier().report_lost_end(manifest).map_err(|error| inner.health.poison(error))?;
         *inner.recovery.lock() = Arc::new(report);
         inner.published.notify();
         Ok(())
