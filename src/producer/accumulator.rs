@@ -198,7 +198,7 @@ impl RecordAccumulator {
             // An async producer appends on its own thread, because the timer thread must stay free to time out sends
             // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
             if self.context.is_async() {
-                self.linger_queue.mark_in_flight(batch_id);
+                self.linger_queue.stop_timer(batch_id);
             }
             self.context.run_blocking(move || {
                 if let Err(error) = queue.flush_expired(batch_id) {

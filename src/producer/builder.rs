@@ -132,10 +132,13 @@ impl ProducerBuilder {
     ///
     /// In a cluster, the batches of all partitions leave together when the oldest has waited this long, and at most
     /// every 10 ms. The first record after a pause therefore waits only for this setting. The interval grows to at most
-    /// 100 ms if the cluster is slow to acknowledge many batches. If those are over 66, or if more than half of the
-    /// buffer memory is in use, a batch also stays open until the earlier batches of its partition are acknowledged.
-    /// Waiting or flushing ends these delays. A batch that cannot be sent yet still stays open, so concurrent callers
-    /// share it.
+    /// 100 ms if the cluster is slow to acknowledge many batches.
+    ///
+    /// If more than 66 batches are unacknowledged, or more than half of the buffer memory is in use, a batch also stays
+    /// open until the earlier batches of its partition are acknowledged.
+    ///
+    /// Waiting or flushing ends these delays. Even then, a batch stays open until it can be sent, so that concurrent
+    /// callers share it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
@@ -146,7 +149,7 @@ impl ProducerBuilder {
     /// `delivery.timeout.ms`). Default: 120 s. It has no effect on a standalone log.
     ///
     /// Unlike in Kafka, it does not include the [`linger`](Self::linger) time. The records of a batch share its
-    /// deadline, so a record that joins a waiting batch can fail up to a tenth sooner.
+    /// deadline, so a record that joins a waiting batch can fail up to a tenth of this timeout sooner.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.config.delivery_timeout = timeout;

@@ -132,25 +132,38 @@ impl Failures {
 /// Suppose that callers A and B send through one shared handle, and that their batch fails. A flushes, and gets the
 /// error. If B flushes on the thread or task that sent, [`UnflushedCallers`] makes that flush fail too. B may also
 /// flush from elsewhere, so the handle keeps failing until it sends again, with an error that names the remedy.
+///
+/// Each row shows what an event makes of a [`CursorState`]. The last column is the state in which a clone starts.
+///
+/// | State        | Send   | Successful flush | Failed flush | New clone    |
+/// |--------------|--------|------------------|--------------|--------------|
+/// | `Flushed`    | `Sent` | `Flushed`        | `Flushed`    | `Flushed`    |
+/// | `Sent`       | `Sent` | `Flushed`        | `Unresolved` | `Unresolved` |
+/// | `Unresolved` | `Sent` | `Flushed`        | `Unresolved` | `Unresolved` |
+///
+/// As an exception, a transactional producer is `Flushed` after a failed flush too.
 pub(super) struct FailureCursor {
-    /// The position until the handle sends a record.
-    start: Start,
-    /// The failure count before the handle's first record since its last flush. No earlier failure affects its records.
+    /// The state until the handle sends a record. It is never `Sent`.
+    initial: CursorState,
+    /// The position of [`CursorState::Sent`]. It has its own field because a send has only a shared reference.
     first_send: OnceLock<u64>,
 }
 
-/// Where the next flush of a handle starts, for as long as the handle has sent nothing since its last flush.
+/// Which records a handle's next flush must answer for. Each state has the position after which failures count.
 #[derive(Clone, Copy)]
-enum Start {
-    /// The failure count when the handle was created or last flushed.
-    Own(u64),
-    /// The position of earlier records that a flush may be meant to cover. Either the handle from which this one was
-    /// cloned had not flushed them, or this handle's flush of them has failed.
+enum CursorState {
+    /// There are no such records. The position is the failure count when the handle was created or last flushed.
+    Flushed(u64),
+    /// The handle has sent records since its last flush. The position is the failure count before the first of them.
+    Sent(u64),
+    /// The handle has sent nothing since it was cloned or flushed, but its flush may be meant to cover earlier records,
+    /// whose position this is. Either the handle from which it was cloned had not flushed them successfully, or its own
+    /// flush of them has failed.
     ///
     /// Suppose that a handle sends a record at position 3, and that the batch fails, which makes the count 4. The
-    /// handle's flush returns the error, and its start becomes `Inherited(3)`. A second flush sees that the count is
-    /// above 3, and fails too. Once the handle sends again, at position 4, its flush starts there and can succeed.
-    Inherited(u64),
+    /// handle's flush returns the error, and its state becomes `Unresolved(3)`. A second flush sees that the count is
+    /// above 3, and fails too. Once the handle sends again, its state is `Sent(4)`, and its flush can succeed.
+    Unresolved(u64),
 }
 
 /// The failures that one flush reports.
@@ -160,18 +173,26 @@ pub(super) struct FlushPosition {
     /// The flush reports the failures after this position as its own.
     own: u64,
     /// If there are none, a failure after this position still fails the flush, with
-    /// [`OtherError::FlushOfOtherHandle`]. See [`Start::Inherited`].
-    inherited: Option<u64>,
+    /// [`OtherError::FlushOfOtherHandle`]. Despite its name, that error also serves a handle that repeats its own
+    /// failed flush. See [`CursorState::Unresolved`].
+    unresolved: Option<u64>,
 }
 
 impl FailureCursor {
     /// Returns a cursor that is past all failures so far.
     pub(super) fn new(context: &ProducerContext) -> Self {
-        Self::starting_at(Start::Own(context.failure_count()))
+        Self::starting_at(CursorState::Flushed(context.failure_count()))
     }
 
-    const fn starting_at(start: Start) -> Self {
-        Self { start, first_send: OnceLock::new() }
+    const fn starting_at(initial: CursorState) -> Self {
+        Self { initial, first_send: OnceLock::new() }
+    }
+
+    fn state(&self) -> CursorState {
+        match self.first_send.get() {
+            Some(&position) => CursorState::Sent(position),
+            None => self.initial,
+        }
     }
 
     /// Returns the cursor for a clone of the handle. The clone may have been made only to flush the handle's records.
@@ -179,14 +200,13 @@ impl FailureCursor {
         self.successor(context.failure_count())
     }
 
-    /// Returns a cursor that inherits the unflushed records of this one, or starts at `position` if there are none.
-    fn successor(&self, position: u64) -> Self {
-        let start = match (self.first_send.get(), self.start) {
-            (Some(&first_send), _) => Start::Inherited(first_send),
-            (None, inherited @ Start::Inherited(_)) => inherited,
-            (None, Start::Own(_)) => Start::Own(position),
+    /// Returns the cursor for a clone, or for this handle after a failed flush. `failure_count` is the current count.
+    fn successor(&self, failure_count: u64) -> Self {
+        let state = match self.state() {
+            CursorState::Flushed(_) => CursorState::Flushed(failure_count),
+            CursorState::Sent(position) | CursorState::Unresolved(position) => CursorState::Unresolved(position),
         };
-        Self::starting_at(start)
+        Self::starting_at(state)
     }
 
     /// Notes that the handle has added a record to a batch. `position` is the failure count from before it did so.
@@ -199,9 +219,9 @@ impl FailureCursor {
         }
     }
 
-    /// Returns the position for a flush that starts now. It is the earliest of three:
+    /// Returns the positions for a flush that starts now. [`FlushPosition::own`] is the earliest of these:
     ///
-    /// - the position of this handle
+    /// - the position of this handle, unless it is `Unresolved`
     /// - the position of the caller's first unflushed record, through whichever handle the caller has sent it
     /// - the position up to which any flush has reported, because the handles of later failures may have been dropped
     pub(super) fn flush_position(&self, context: &ProducerContext, caller: Caller) -> FlushPosition {
@@ -209,13 +229,11 @@ impl FailureCursor {
         if let Some(caller_position) = context.unflushed_callers.position(caller) {
             earliest = earliest.min(caller_position);
         }
-        let start = match self.first_send.get() {
-            Some(&first_send) => Start::Own(first_send),
-            None => self.start,
-        };
-        match start {
-            Start::Own(position) => FlushPosition { caller, own: position.min(earliest), inherited: None },
-            Start::Inherited(position) => FlushPosition { caller, own: earliest, inherited: Some(position) },
+        match self.state() {
+            CursorState::Flushed(position) | CursorState::Sent(position) => {
+                FlushPosition { caller, own: position.min(earliest), unresolved: None }
+            }
+            CursorState::Unresolved(position) => FlushPosition { caller, own: earliest, unresolved: Some(position) },
         }
     }
 }
@@ -364,7 +382,7 @@ impl ProducerContext {
     pub(super) fn discard_failures(&self, cursor: &mut FailureCursor) {
         let mut failures = self.failures.lock();
         failures.reported = self.failure_count();
-        *cursor = FailureCursor::starting_at(Start::Own(failures.reported));
+        *cursor = FailureCursor::starting_at(CursorState::Flushed(failures.reported));
     }
 
     /// Ends a flush, and marks all failures so far as reported. Returns the latest failure if it came after `position`,
@@ -372,26 +390,26 @@ impl ProducerContext {
     pub(super) fn report_failures(&self, cursor: &mut FailureCursor, position: FlushPosition) -> Result<()> {
         self.unflushed_callers.remove(position.caller);
         let mut failures = self.failures.lock();
-        failures.reported = self.failure_count();
+        let failure_count = self.failure_count();
+        failures.reported = failure_count;
         failures.mark_seen(&self.node);
-        let result = self.check_failures(&failures, position);
+        let result = self.check_failures(failures.last.as_ref(), failure_count, position);
         // Flushing again does not store the failed records, so the handle that sent them keeps failing until its next
         // send. A transactional producer instead aborts, and starts afresh.
         *cursor = if result.is_err() && self.txn_manager.is_none() {
-            cursor.successor(failures.reported)
+            cursor.successor(failure_count)
         } else {
-            FailureCursor::starting_at(Start::Own(failures.reported))
+            FailureCursor::starting_at(CursorState::Flushed(failure_count))
         };
         result
     }
 
-    fn check_failures(&self, failures: &Failures, position: FlushPosition) -> Result<()> {
-        let Some(last) = &failures.last else { return Ok(()) };
+    fn check_failures(&self, last: Option<&Error>, failure_count: u64, position: FlushPosition) -> Result<()> {
+        let Some(last) = last else { return Ok(()) };
         if self.config.acks == Acks::None {
             return Ok(());
         }
-        // The caller has just set `reported` to the current failure count.
-        let has_failed_since = |position: u64| failures.reported > position;
+        let has_failed_since = |position: u64| failure_count > position;
         if has_failed_since(position.own) {
             if self.txn_manager.is_some() {
                 // The transaction will be aborted, so none of its records are in doubt.
@@ -399,7 +417,7 @@ impl ProducerContext {
             }
             return Err(last.clone().during_flush());
         }
-        if position.inherited.is_some_and(has_failed_since) {
+        if position.unresolved.is_some_and(has_failed_since) {
             return Err(Error::Other(OtherError::FlushOfOtherHandle { cause: Arc::new(last.clone()) }));
         }
         Ok(())
@@ -412,6 +430,6 @@ impl ProducerTransaction for TransactionManager {
     }
 
     fn prepare_send(&self) -> Result<ProducerIdentity> {
-        self.prepare_implicit_add()
+        self.mark_registered()
     }
 }

@@ -164,14 +164,14 @@ impl<Q> LingerQueue<Q> {
     }
 
     /// Stops the linger timer of a batch.
-    pub(super) fn mark_in_flight(&self, batch_id: BatchId) {
+    pub(super) fn stop_timer(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
         if let Some(queue) = state.open.remove(&batch_id) {
             state.in_flight.insert(batch_id, queue);
         }
     }
 
-    /// Adds an expired batch to the next round, unless it has completed. Undoes [`Self::mark_in_flight`].
+    /// Adds an expired batch to the next round, unless it has completed. Undoes [`Self::stop_timer`].
     pub(super) fn reopen(&self, batch_id: BatchId) {
         let mut state = self.state.lock();
         let Some(queue) = state.in_flight.remove(&batch_id) else { return };

@@ -347,23 +347,19 @@ impl Producer {
     /// }
     /// ```
     ///
-    /// Do not send through the shared producer and then call `shared.clone().flush()`. Such a clone cannot tell the
-    /// caller's records from those of other callers. It never succeeds after a loss, but once any record of the shared
-    /// producer has failed, every later flush of this kind returns a non-retriable error that says so. Callers that
-    /// share a producer without cloning it should wait for their deliveries instead.
-    ///
-    /// Threads can also share one handle through a mutex, if each thread flushes its own records. Do not send on one
-    /// thread and flush a shared handle on another. Suppose that the records of callers A and B fail, and that A
-    /// flushes and sends again. A flush for B on another thread then looks exactly like A's retry, and succeeds. The
-    /// same happens if A and B take turns on one thread. If they send through temporary clones and flush on another
-    /// thread, only the first flush fails.
+    /// Send and flush through the same handle, on the same thread. The last section explains what happens otherwise.
     ///
     /// # Errors
     ///
-    /// Returns an error if a record has failed that this handle has sent since its previous flush, or that the calling
-    /// thread has sent since its previous flush. That holds even if a delivery or another flush has already returned
-    /// the error. Clones share their batches, so the flush also fails if a clone's record has failed in the meantime,
-    /// or has failed earlier and no flush has reported it.
+    /// Returns an error if any of these records has failed:
+    ///
+    /// - A record that this handle has sent since the handle's previous flush.
+    /// - A record that the calling thread has sent since the thread's previous flush, through any handle.
+    /// - A record of a clone, if it has failed in the meantime. Clones share their batches, so the producer cannot tell
+    ///   whose record has failed.
+    /// - A record of a clone that has failed earlier, if no flush has reported that yet.
+    ///
+    /// The first two cases apply even if a delivery or another flush has already returned the error.
     ///
     /// Flushing again does not store the failed records. If they were sent through this handle, its later flushes
     /// and its [`close`](Self::close) therefore fail too, until it has accepted another record. That error is
@@ -375,6 +371,19 @@ impl Producer {
     /// The error describes only one batch, and other records may have been written, so it is never retriable. A
     /// [retriable](crate::ErrorKind::Retriable) error of the batch becomes [`Error::FlushIncomplete`]. Use each
     /// record's delivery to decide whether to send that record again.
+    ///
+    /// # Sharing a handle
+    ///
+    /// Do not send through a shared producer and then call `shared.clone().flush()`. Such a clone cannot tell the
+    /// caller's records from those of other callers. It misses no failure, but it reports too many: once any record of
+    /// the shared producer has failed, every later flush of this kind returns a non-retriable error that says so.
+    /// Callers that share a producer without cloning it should wait for their deliveries instead.
+    ///
+    /// Threads can share one handle through a mutex, if each thread flushes its own records. A flush on another thread
+    /// can miss a failure. Suppose that the records of callers A and B fail. A's flush returns the error, and A sends
+    /// again, after which the handle's flushes can succeed. If B now flushes on a thread other than the one on which it
+    /// sent, that flush succeeds, although B's record has failed. The same happens if A and B take turns on one thread.
+    /// If they send through temporary clones and flush on another thread, only the first flush fails.
     pub fn flush(&mut self) -> Result<()> {
         let result = self.flush_records();
         self.wait_for_callbacks();
@@ -387,7 +396,7 @@ impl Producer {
         }
     }
 
-    /// Like [`Self::flush`], but does not wait for the application's callbacks.
+    /// Like [`Self::flush`], but does not wait for the application's callbacks, unless the producer is async.
     fn flush_records(&mut self) -> Result<()> {
         let position = self.failure_cursor.flush_position(&self.context, Caller::current_thread());
         let result = match self.context.mode {
@@ -399,7 +408,8 @@ impl Producer {
             }
         };
         if let Some(thread) = self.context.append_thread() {
-            // Its jobs may fail the batches of a deleted topic, which this flush must report.
+            // Only an async producer has an append thread. It is the thread that runs callbacks, in a second role. Its
+            // jobs may fail the batches of a deleted topic, which this flush must report.
             thread.wait_for_jobs();
         }
         self.context.report_failures(&mut self.failure_cursor, position)?;

@@ -480,13 +480,14 @@ impl TransactionalProducer {
     }
 
     /// Adds `partitions` to the transaction in one request, and allows each of them to accept the producer's batches.
+    /// Does nothing for a single partition.
     fn add_partitions_together(&self, partitions: &[TxnPartition]) -> Result<()> {
         // Each partition is otherwise added when its batch is appended. For a single partition, adding it here would
         // save no request.
         if partitions.len() < 2 {
             return Ok(());
         }
-        self.txn_manager.add_partitions(self.node(), self.txn_manager.producer(), partitions)
+        self.txn_manager.add_and_verify_partitions(self.node(), self.txn_manager.producer(), partitions)
     }
 
     /// Starts to write the remaining records, so that they become durable while the offsets of `group` are stored.
@@ -497,10 +498,11 @@ impl TransactionalProducer {
             // syncs its state only once.
             let mut partitions = vec![self.node().groups().offsets_partition(group)?];
             partitions.extend(pending.iter().map(TxnPartition::name));
-            let identity = self.txn_manager.prepare_implicit_add()?;
+            let identity = self.txn_manager.mark_registered()?;
             self.node().txn_client().add_partitions(&self.txn_manager.id, identity, &partitions)?;
             // That request involved only the coordinator. The partitions of the records must also be allowed to accept
-            // the batches, which takes a second request. The coordinator already has them, so it writes nothing.
+            // the batches, which takes a second request. The coordinator already has them, so it writes nothing. If
+            // there is only one such partition, the append of its batch makes that request instead.
             self.add_partitions_together(&pending)?;
         }
         self.producer.accumulator.start_flush();
@@ -583,7 +585,7 @@ impl TransactionalProducer {
             return Ok(());
         }
         // The group coordinator itself adds the group's partition of `__consumer_offsets` to the transaction.
-        let identity = self.txn_manager.prepare_implicit_add()?;
+        let identity = self.txn_manager.mark_registered()?;
         let groups = self.node().groups();
         let transactional_id = &self.txn_manager.id;
         let deadline = self.node().env().api_deadline();
@@ -610,8 +612,11 @@ impl TransactionalProducer {
         result.map_err(|error| explain_removed_member(error, txn_offsets.membership_error))
     }
 
-    /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
-    fn prepare_abort(&mut self) -> Result<bool> {
+    /// Discards the unwritten records. Returns what remains to be done.
+    ///
+    /// Fails if the result of a commit is unknown, as when a transaction is dropped after such a commit. The
+    /// transaction may have committed, so it is left for the next `begin` to resolve.
+    fn prepare_abort(&mut self) -> Result<AbortPlan> {
         self.txn_manager.end();
         self.producer.accumulator.abort_batches();
         // Check only now, because an append that was running on another thread may have added its partition.
@@ -620,14 +625,14 @@ impl TransactionalProducer {
         // The coordinator has nothing to abort if it never knew the transaction, or if the id has a new owner.
         if !may_be_registered || matches!(self.state, SessionState::Fenced(_)) {
             self.txn_manager.unregister(self.txn_manager.producer());
-            return Ok(false);
+            return Ok(AbortPlan::NothingToAbort);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
             return Err(Error::InvalidTransactionState {
                 reason: "the result of the commit is unknown; call `begin` to resolve it",
             });
         }
-        Ok(true)
+        Ok(AbortPlan::AskCoordinator)
     }
 
     /// Aborts without waiting for another node. In a cluster, the abort runs in the background, and the next `begin`
@@ -637,8 +642,8 @@ impl TransactionalProducer {
         if !is_in_cluster {
             return self.abort();
         }
-        let needs_abort = self.prepare_abort()?;
-        if needs_abort {
+        let plan = self.prepare_abort()?;
+        if plan == AbortPlan::AskCoordinator {
             self.state = SessionState::NeedsReinit;
             let node = Arc::clone(self.node());
             let txn_manager = Arc::clone(&self.txn_manager);
@@ -650,8 +655,8 @@ impl TransactionalProducer {
     }
 
     fn abort(&mut self) -> Result<()> {
-        let needs_abort = self.prepare_abort()?;
-        if !needs_abort {
+        let plan = self.prepare_abort()?;
+        if plan == AbortPlan::NothingToAbort {
             return Ok(());
         }
         let result = match self.end_transaction(TransactionResult::Aborted) {
@@ -677,6 +682,22 @@ impl fmt::Debug for TransactionalProducer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TransactionalProducer").field("id", &self.txn_manager.id).finish_non_exhaustive()
     }
+}
+
+/// What an abort must do after it has discarded the unwritten records.
+#[derive(PartialEq, Eq)]
+enum AbortPlan {
+    NothingToAbort,
+    AskCoordinator,
+}
+
+/// The result of writing a consumer's offsets at the start of a commit.
+enum OffsetsOutcome {
+    Written,
+    /// The consumer may not commit these offsets.
+    RejectedByGroup(Error),
+    /// This write or an earlier one has failed for another reason. The [`TransactionManager`] stores the first error.
+    TransactionFailed,
 }
 
 /// Why a transaction's commit has failed.
@@ -744,25 +765,31 @@ impl Transaction<'_> {
     /// Commits the transaction together with a consumer's offsets.
     pub(crate) fn commit_with(mut self, offsets: TransactionOffsets) -> std::result::Result<(), CommitFailure> {
         self.producer.txn_manager.start_commit();
+        match self.write_offsets(offsets) {
+            OffsetsOutcome::RejectedByGroup(error) => return Err(CommitFailure::Aborted(error)),
+            // If the transaction has failed, `commit` returns the stored error, and tells a timeout from fencing.
+            OffsetsOutcome::Written | OffsetsOutcome::TransactionFailed => self.producer.commit()?,
+        }
+        self.is_ended = true;
+        Ok(())
+    }
+
+    /// Starts to write the remaining records, and adds `offsets` to the transaction. Any error fails the transaction.
+    fn write_offsets(&self, offsets: TransactionOffsets) -> OffsetsOutcome {
         if !offsets.offsets.is_empty() {
             let started = self.producer.start_flush(&offsets.group);
             if let Err(error) = started {
                 self.producer.txn_manager.record_failure(&error);
             }
         }
-        if self.producer.txn_manager.failure().is_none() {
-            let sent = self.send_offsets(offsets);
-            // Any error has marked the transaction as failed. The group's rejection is returned as it is. For other
-            // errors, `commit` fails below, and tells a timeout from fencing.
-            if let Err(error) = sent
-                && rejects_offsets(&error)
-            {
-                return Err(CommitFailure::Aborted(error));
-            }
+        if self.producer.txn_manager.failure().is_some() {
+            return OffsetsOutcome::TransactionFailed;
         }
-        self.producer.commit()?;
-        self.is_ended = true;
-        Ok(())
+        match self.send_offsets(offsets) {
+            Ok(()) => OffsetsOutcome::Written,
+            Err(error) if rejects_offsets(&error) => OffsetsOutcome::RejectedByGroup(error),
+            Err(_) => OffsetsOutcome::TransactionFailed,
+        }
     }
 
     /// Returns the producer id and epoch that identify this transaction's records.

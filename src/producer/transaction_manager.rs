@@ -181,9 +181,9 @@ impl TransactionManager {
         self.state.lock().registration == Registration::Registered
     }
 
-    /// Records that a produce or offset commit request is about to add a partition implicitly. Returns the producer id
-    /// and epoch for that request.
-    pub(super) fn prepare_implicit_add(&self) -> Result<ProducerIdentity> {
+    /// Marks the transaction as registered, before a request that makes the coordinator add a partition to it, such as
+    /// a produce or an offset commit. Returns the producer id and epoch for that request.
+    pub(super) fn mark_registered(&self) -> Result<ProducerIdentity> {
         let mut state = self.state.lock();
         let producer = state.check_open()?;
         state.registration = Registration::Registered;
@@ -241,14 +241,14 @@ impl TransactionManager {
         let entry = entry();
         let is_added = self.state.lock().partitions.contains(&entry.key());
         if !is_added {
-            self.add_partitions(node, producer, &[entry])?;
+            self.add_and_verify_partitions(node, producer, &[entry])?;
         }
         Ok(producer)
     }
 
     /// Asks the coordinator to add partitions of a standalone log to the transaction. Each of them then accepts the
     /// producer's batches until the transaction's marker arrives.
-    pub(super) fn add_partitions(
+    pub(super) fn add_and_verify_partitions(
         &self,
         node: &Node,
         producer: ProducerIdentity,

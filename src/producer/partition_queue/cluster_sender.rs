@@ -2,9 +2,9 @@
 //! background. A batch has its result once it is acknowledged, or has failed and will not be retried.
 //!
 //! A batch is *due* once its linger time has expired or a caller waits for it. A due batch that cannot be sent yet
-//! stays open, and a task, its *deferred flush*, closes it later. For example, the *send window* allows five batches in
-//! flight. If 100 threads each send a record and wait, the first five records fill the window, and the other 95 share
-//! one batch.
+//! stays open, and a task, its *deferred flush*, waits until it can. For example, the *send window* allows five batches
+//! in flight. If 100 threads each send a record and wait, the first five records fill the window, and the other 95
+//! share one batch.
 //!
 //! Batches that no caller waits for leave in periodic *rounds*, together with those of the producer's other partitions.
 
@@ -45,13 +45,19 @@ pub(in crate::producer) struct ClusterSender {
 
 #[derive(Default)]
 struct SendState {
-    /// Set if the oldest unsent batch is due.
+    /// Set from when the oldest unsent batch is deferred until it is sent, even if the task has finished by then.
     deferred: Option<DeferredFlush>,
     /// The newest batch that the background sender has received. It completes after all earlier ones.
     last_sent: Weak<BatchCompletion>,
 }
 
-/// Flushes a due batch once it can be sent.
+/// The wait of a due batch that could not be sent at once. The batch takes these steps:
+///
+/// 1. Its linger timer stops, so that the rounds skip it. It still takes records.
+/// 2. The task waits until the batch can be sent, or until the limit of [`OPEN_TIME_DIVISOR`].
+/// 3. If a caller waits for the batch, the task sends it.
+/// 4. Otherwise, the task returns the batch to the linger queue, and ends. The next round finds that this value still
+///    exists, and so sends the batch instead of deferring it again.
 struct DeferredFlush {
     due_at: MonotonicTime,
     trigger: Trigger,
@@ -61,6 +67,7 @@ struct DeferredFlush {
 /// Why a batch is due, in order of urgency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trigger {
+    /// A round has taken the batch. An async producer also uses this trigger when a caller waits for the batch.
     LingerExpired,
     CallerWaits,
 }
@@ -180,7 +187,7 @@ impl ClusterSender {
             return self.send_batches(queue, &mut state, FlushScope::UpTo(last));
         }
         // Defer the flush. The batch still takes records, but the rounds skip it.
-        queue.linger_queue.mark_in_flight(last);
+        queue.linger_queue.stop_timer(last);
         let due_at = match &state.deferred {
             // Only a more urgent trigger replaces a deferred flush.
             Some(deferred) if deferred.trigger >= trigger => return Ok(()),

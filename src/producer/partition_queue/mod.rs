@@ -459,7 +459,7 @@ impl PartitionQueue {
             drop(batches);
 
             let is_last = batch.completion.id == last_id;
-            self.linger_queue.mark_in_flight(batch.completion.id);
+            self.linger_queue.stop_timer(batch.completion.id);
             let send_result = send(batch);
             result = result.and(send_result);
             if is_last {

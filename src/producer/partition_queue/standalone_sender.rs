@@ -220,7 +220,7 @@ impl StandaloneSender {
     #[cold]
     fn verify_transaction(&self, txn_manager: &TransactionManager, sequence: TxnSequence) -> Result<()> {
         let TxnSequence { producer, next_sequence } = sequence;
-        txn_manager.add_partitions(&self.context.node, producer, &[self.txn_partition()])?;
+        txn_manager.add_and_verify_partitions(&self.context.node, producer, &[self.txn_partition()])?;
         if next_sequence != Sequence(0) {
             // The transaction has already written to this partition, yet the partition does not know it. Those earlier
             // records must have been truncated.
