@@ -22,9 +22,13 @@
 //!
 //! The files do not show the last kind of dependency, but it needs no check. Suppose that the cut includes a commit,
 //! and that a record was acknowledged before that commit. Each pass reads the coordinators' partitions first, so the
-//! pass that copied the commit has copied the record too. The cut leaves out the record only if the record follows an
-//! excluded batch of a coordinator. The commit would then follow that batch as well, and the third kind of dependency
-//! would exclude the commit.
+//! pass that copied the commit has copied the record too.
+//!
+//! The record has no dependencies of its own, but the cut could end its partition before an earlier batch there, such
+//! as a transaction marker. That happens if the marker depends on an excluded batch, which may in turn be excluded
+//! because of another. Each batch in this chain is older than the record, and thus older than the commit. The chain
+//! ends at a batch that pass 2 has missed. Only a coordinator's partition can have been read before the commit was
+//! written, so that batch is a coordinator's. The third kind of dependency then excludes the commit too.
 
 use bytes::Bytes;
 
@@ -197,7 +201,7 @@ pub(super) struct Boundary {
 }
 
 // The indexes into `Window::ends`.
-const FIRST_PASS: usize = 0;
+pub(super) const FIRST_PASS: usize = 0;
 pub(super) const SECOND_PASS: usize = 1;
 pub(super) const THIRD_PASS: usize = 2;
 
@@ -234,7 +238,8 @@ pub(super) fn find_cut(windows: &mut SortedMap<TopicPartition, Window>, clocks: 
         return cut;
     }
     // The clocks of two coordinators may differ by more than the passes have taken. Their timestamps can then rule out
-    // every cut, so search again without them.
+    // every cut, so search again without them. This search gives up the third kind of dependency. It therefore also
+    // no longer ensures the fourth if it ends a partition before a transactional batch that has records behind it.
     for (_, batch) in windows.values_mut().flat_map(|window| &mut window.batches) {
         batch.written_at = None;
     }

@@ -24,12 +24,16 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 
 type OffsetRanges = BTreeMap<TopicPartition, Range<Offset>>;
 
-/// [`BackupReport`] documents the fields.
+/// The partitions and offsets that a backup lacks. The application sees them in a [`BackupReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gaps {
+    /// The partitions of a cluster that had no replica on the node.
     pub(super) missing: SortedSet<TopicPartition>,
+    /// The partitions whose replica on the node was not known to be in sync.
     pub(super) out_of_sync: SortedSet<TopicPartition>,
+    /// The offsets that a replica had above its high watermark. Only partitions in `out_of_sync` have an entry.
     pub(super) unconfirmed: OffsetRanges,
+    /// The offsets that the option `local_only` has left out, because they are only in the object store.
     pub(super) omitted: OffsetRanges,
 }
 
@@ -56,7 +60,7 @@ impl Gaps {
         *self == Self::default()
     }
 
-    /// Returns whether anything other than the option `local_only` has caused the gaps.
+    /// Returns whether there are gaps other than `omitted`, which concerns only the oldest records.
     pub(super) fn lacks_latest_records(&self) -> bool {
         !self.missing.is_empty() || !self.out_of_sync.is_empty()
     }

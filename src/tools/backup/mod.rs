@@ -22,9 +22,10 @@
 //! retry, compaction could remove a record in favor of a newer record that lies after the cut, and the backup would
 //! contain neither. A partition whose batches have no dependencies is instead synchronized alone, and ends there.
 //!
-//! A pass reads the metadata before each kind of topic, and treats a new partition as having been empty until then. The
-//! backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it ends. If
-//! one of them has replaced a topic whose committed offsets are deleted only after the cut, the backup tries again.
+//! A pass reads the metadata before each step of that order, and treats a new partition as having been empty until
+//! then. The backup has the topics that exist when pass 2 has read the commits, except those that are deleted before it
+//! ends. Suppose that `orders` is deleted and created again, and that the cut ends before the deletion of the old
+//! topic's committed offsets. The new topic would get those offsets, so the backup tries again.
 //!
 //! A late deletion could lose *old* records, those from before the backup. Suppose that the application copies topic A
 //! to topic B after the cut, and then deletes A. The backup would have neither A nor the copies in B. If a partition
@@ -66,9 +67,9 @@ use crate::tools::metadata_files::files_for_image;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
-use cut::{Clocks, Cut, SECOND_PASS, Window, find_cut, partitions_with_stale_commits};
+use cut::{Clocks, Cut, FIRST_PASS, SECOND_PASS, THIRD_PASS, Window, find_cut, partitions_with_stale_commits};
 use history_check::{PreviousBackup, backup_point};
-use partition_copy::PartitionCopy;
+use partition_copy::{PartitionAge, PartitionCopy};
 use source_node::SourceNode;
 use staging::Staging;
 
@@ -268,12 +269,21 @@ enum Attempt {
 /// A cut, and the state of the backup at the time that the cut stands for.
 struct Snapshot {
     cut: Cut,
-    image: sync::Arc<MetadataImage>,
+    /// The metadata that decides which topics the backup has.
+    image_at_cut: sync::Arc<MetadataImage>,
     /// The number of partitions that still had records from before the backup when pass 2 started.
     copies_with_old_records: usize,
     /// The new partitions to which the cut gives the committed offsets of a deleted topic with the same name. The cut
     /// is consistent only if the backup ends up without these partitions.
     partitions_with_stale_commits: Vec<TopicPartition>,
+}
+
+/// What one pass has observed, apart from the batches.
+struct PassSummary {
+    /// The metadata after the pass had read the commits of offsets and transactions.
+    image: sync::Arc<MetadataImage>,
+    /// The number of partitions that still had records from before the backup when the pass started to copy.
+    copies_with_old_records: usize,
 }
 
 /// A backup in progress.
@@ -349,11 +359,12 @@ impl Backup<'_> {
         // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
         // which keeps the three passes short.
         self.synchronize()?;
-        let image = self.select_partitions(NewCopy::AwaitsSynchronization)?;
+        self.select_partitions(NewCopy::AwaitsSynchronization)?;
         self.synchronize()?;
         let image_before_passes = current_image(self.log, self.node)?;
-        let snapshot = self.run_passes(image)?;
-        let Some(Snapshot { mut cut, image, copies_with_old_records, partitions_with_stale_commits }) = snapshot else {
+        let snapshot = self.run_passes()?;
+        let Some(Snapshot { mut cut, image_at_cut, copies_with_old_records, partitions_with_stale_commits }) = snapshot
+        else {
             return Ok(Attempt::Inconsistent);
         };
         let is_confirmed = self.confirm_source(&image_before_passes)?;
@@ -365,8 +376,8 @@ impl Backup<'_> {
 
         // The metadata is read last, so that it covers every producer id in the copies. It also reveals the partitions
         // whose files were being removed while they were copied.
-        let image = current_image(self.log, self.node)?.without_additions_since(&image);
-        self.discard_obsolete_copies(&image)?;
+        let final_image = current_image(self.log, self.node)?.without_additions_since(&image_at_cut);
+        self.discard_obsolete_copies(&final_image)?;
         if self.count_copies_with_old_records() < copies_with_old_records {
             return Ok(Attempt::OldRecordsDeleted);
         }
@@ -374,7 +385,7 @@ impl Backup<'_> {
             return Ok(Attempt::Inconsistent);
         }
         cut.retain(|name, _| self.copies.contains_key(name));
-        Ok(Attempt::Consistent(Box::new(image), cut))
+        Ok(Attempt::Consistent(Box::new(final_image), cut))
     }
 
     fn synchronize(&mut self) -> Result<()> {
@@ -413,37 +424,50 @@ impl Backup<'_> {
         Ok(true)
     }
 
-    /// Makes the three passes over the copies, which were synchronized with `image`. Returns `None` if they have no
-    /// consistent cut.
-    fn run_passes(&mut self, mut image: sync::Arc<MetadataImage>) -> Result<Option<Snapshot>> {
-        let mut copies_with_old_records = 0;
+    /// Makes the three passes over the synchronized copies. Returns `None` if they have no consistent cut.
+    fn run_passes(&mut self) -> Result<Option<Snapshot>> {
         let mut dependency_budget = MAX_DEPENDENCIES;
         for copy in self.copies.values_mut() {
             copy.window = Window::default();
         }
-        for pass in 0..3 {
-            for kind in READ_ORDER {
-                if self.source_node.is_some() {
-                    // The wait must include the partitions that are new.
-                    self.select_partitions(NewCopy::StartsEmpty)?;
-                    self.wait_for_high_watermarks(kind)?;
-                }
-                let latest = self.select_partitions(NewCopy::StartsEmpty)?;
-                // The last of these images decides which topics the backup has. It is read after the commits of pass 2.
-                if pass == SECOND_PASS {
-                    image = latest;
-                }
-                if pass == SECOND_PASS && kind == TopicKind::Offsets {
-                    copies_with_old_records = self.count_copies_with_old_records();
-                }
-                self.update_copies_of(&[kind], |copy, staging| copy.run_pass(pass, &mut dependency_budget, staging))?;
-            }
-        }
+        self.run_pass(FIRST_PASS, &mut dependency_budget)?;
+        let PassSummary { image, copies_with_old_records } = self.run_pass(SECOND_PASS, &mut dependency_budget)?;
+        self.run_pass(THIRD_PASS, &mut dependency_budget)?;
+
         let mut windows = self.take_windows(&image);
         let clocks = if self.source_node.is_some() { Clocks::OnePerNode } else { Clocks::One };
         let Some(cut) = find_cut(&mut windows, clocks) else { return Ok(None) };
         let partitions_with_stale_commits = partitions_with_stale_commits(&windows, &cut);
-        Ok(Some(Snapshot { cut, image, copies_with_old_records, partitions_with_stale_commits }))
+        Ok(Some(Snapshot { cut, image_at_cut: image, copies_with_old_records, partitions_with_stale_commits }))
+    }
+
+    /// Copies the new batches of all partitions. `budget` is the number of dependencies that may still be recorded.
+    fn run_pass(&mut self, pass: usize, budget: &mut usize) -> Result<PassSummary> {
+        let [offsets, transactions, records] = READ_ORDER;
+        let mut copy_batches =
+            |copy: &mut PartitionCopy, staging: &mut Staging<'_>| copy.run_pass(pass, budget, staging);
+
+        self.prepare_to_read(offsets)?;
+        let copies_with_old_records = self.count_copies_with_old_records();
+        self.update_copies_of(&[offsets], &mut copy_batches)?;
+
+        self.prepare_to_read(transactions)?;
+        self.update_copies_of(&[transactions], &mut copy_batches)?;
+
+        let image = self.prepare_to_read(records)?;
+        self.update_copies_of(&[records], &mut copy_batches)?;
+        Ok(PassSummary { image, copies_with_old_records })
+    }
+
+    /// Brings the set of copies up to date before a pass reads the topics of `kind`. Returns the latest metadata.
+    fn prepare_to_read(&mut self, kind: TopicKind) -> Result<sync::Arc<MetadataImage>> {
+        if self.source_node.is_some() {
+            // Select the partitions before the wait, so that it includes the new ones. The selection after the wait
+            // gives the copies the high watermarks that their replicas have reached.
+            self.select_partitions(NewCopy::StartsEmpty)?;
+            self.wait_for_high_watermarks(kind)?;
+        }
+        self.select_partitions(NewCopy::StartsEmpty)
     }
 
     /// Takes each copy's *window*: its end in each pass, and the dependencies of the batches that the passes copied.
@@ -515,12 +539,12 @@ impl Backup<'_> {
         let topic_id = if stored_id.is_some() { Some(topic.id) } else { None };
         let source = PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
         self.staging.dir.restrict_access(&source.directory())?;
-        let mut copy = PartitionCopy::new(source, topic, self.previous.files_of(name), &mut self.staging);
-        if has_partition(&self.first_image, topic.id, name.partition) {
-            // The partition is older than the backup. `synchronize` narrows this range to the offsets that it has.
-            copy.old_offsets = Offset::ZERO..Offset::MAX;
-        }
-        Ok(copy)
+        let age = if has_partition(&self.first_image, topic.id, name.partition) {
+            PartitionAge::OlderThanBackup
+        } else {
+            PartitionAge::New
+        };
+        Ok(PartitionCopy::new(source, topic, age, self.previous.files_of(name), &mut self.staging))
     }
 
     fn discard_obsolete_copies(&mut self, image: &MetadataImage) -> Result<()> {
@@ -571,8 +595,8 @@ impl Backup<'_> {
             source_node.add_gaps(image, |name| cut.contains_key(name), &mut gaps);
         }
         for (name, copy) in &self.copies {
-            if !copy.omitted.is_empty() {
-                gaps.omitted.insert(name.clone(), copy.omitted.clone());
+            if !copy.remote_only.is_empty() {
+                gaps.omitted.insert(name.clone(), copy.remote_only.clone());
             }
             // Unconfirmed records are those above the high watermark. In a replica that is in sync, they have arrived
             // during the backup, so they are no gap.

@@ -36,14 +36,15 @@ pub(super) struct PartitionCopy {
     pub(super) source: PartitionSource,
     pub(super) topic_id: TopicId,
     pub(super) log_start: Offset,
-    /// The offsets that are only in the object store, and not in the copy.
-    pub(super) omitted: Range<Offset>,
-    /// The offsets that the source had when the backup started, and still had at the last `synchronize`. The range is
-    /// unbounded until the first one.
+    /// The offsets that the source had only in the object store at the last `synchronize`. `download` copies them and
+    /// empties the range. If the range is not empty at the end of the backup, the backup omits these offsets.
+    pub(super) remote_only: Range<Offset>,
+    /// The offsets that the source had when the backup started, and still had at the last `synchronize`. Until the
+    /// first one, the range is unbounded. It is always empty for a partition that was created during the backup.
     pub(super) old_offsets: Range<Offset>,
     /// What the final passes of the current attempt have copied.
     pub(super) window: Window,
-    /// The source of `omitted`, if those offsets are to be downloaded.
+    /// The source of `remote_only`, if those offsets are to be downloaded.
     remote: Option<RemoteRecords>,
     segment_bytes: u32,
     /// Keyed by base offset.
@@ -57,6 +58,22 @@ pub(super) struct PartitionCopy {
     has_transactions: bool,
     /// The names and contents of the files other than segments.
     metadata_files: Vec<(&'static str, Vec<u8>)>,
+}
+
+/// Whether a partition existed when the backup started.
+#[derive(Clone, Copy)]
+pub(super) enum PartitionAge {
+    OlderThanBackup,
+    New,
+}
+
+/// The result of adding one new batch to the copy.
+enum BatchOutcome {
+    Copied,
+    /// Compaction has changed the batch, or it does not start where the copy ends.
+    SourceChanged,
+    /// The batch has more dependencies than the backup may still record.
+    OverBudget,
 }
 
 /// The part of each copied segment that `synchronize` compares with the source.
@@ -73,6 +90,7 @@ impl PartitionCopy {
     pub(super) fn new(
         source: PartitionSource,
         topic: &TopicImage,
+        age: PartitionAge,
         previous: &[BackupFile],
         staging: &mut Staging<'_>,
     ) -> Self {
@@ -82,12 +100,16 @@ impl PartitionCopy {
                 segments.insert(base, staging.continue_file(file.copy));
             }
         }
+        let old_offsets = match age {
+            PartitionAge::OlderThanBackup => Offset::ZERO..Offset::MAX,
+            PartitionAge::New => Range::default(),
+        };
         Self {
             source,
             topic_id: topic.id,
             log_start: Offset::ZERO,
-            omitted: Range::default(),
-            old_offsets: Range::default(),
+            remote_only: Range::default(),
+            old_offsets,
             window: Window::default(),
             remote: None,
             segment_bytes: topic.config.partition.effective_segment_bytes(),
@@ -114,14 +136,15 @@ impl PartitionCopy {
             let tail = self.tail.advanced(files)?;
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
-            self.omitted = files.log_start()..files.local_log_start;
+            self.remote_only = files.log_start()..files.local_log_start;
             let may_be_truncated = files.latest_epoch() != self.latest_epoch();
             if may_be_truncated {
                 self.next_comparison = Comparison::WholeSegment;
             }
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
-                let is_only_remote = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
+                let is_only_remote =
+                    self.remote_only.start < copy.end_offset && copy.end_offset <= self.remote_only.end;
                 // If a segment is now only in the object store, keeping its copy saves a download.
                 is_local || (is_only_remote && !staging.options.local_only)
             });
@@ -159,7 +182,7 @@ impl PartitionCopy {
         let copy =
             RemoteCopy { name, remote, segment_bytes: self.segment_bytes, segments: &mut self.segments, staging };
         self.log_start = copy.run()?;
-        self.omitted = Range::default();
+        self.remote_only = Range::default();
         Ok(())
     }
 
@@ -211,7 +234,8 @@ impl PartitionCopy {
         let changed = Error::LogChanged { offset: self.end().offset };
         self.source.clone().with_files(|files| {
             let from = self.end().offset;
-            let mut hint = self.tail.last_batch;
+            // The location of the last batch that was scanned, which can save the next scan an index lookup.
+            let mut resume_from = self.tail.last_batch;
             let log_start = if staging.options.local_only { files.local_log_start } else { files.log_start() };
             // The first leader epoch of a new partition does not suggest a truncation.
             if self.epochs.is_empty() && files.epochs.len() == 1 {
@@ -227,19 +251,18 @@ impl PartitionCopy {
                 if files.high_watermark.is_some_and(|end| batch.header.next_offset() > end) {
                     return Ok(ControlFlow::Break(()));
                 }
-                let is_copied = self.try_copy_batch(batch, bytes, budget, staging)?;
-                if !is_copied {
-                    return Err(changed.clone());
+                match self.try_copy_batch(batch, bytes, budget, staging)? {
+                    BatchOutcome::Copied => Ok(ControlFlow::Continue(())),
+                    BatchOutcome::SourceChanged | BatchOutcome::OverBudget => Err(changed.clone()),
                 }
-                Ok(ControlFlow::Continue(()))
             };
             if let Some(remote) = files.remote_at(from) {
                 remote.scan_as_segments(from..files.local_log_start, segment_bytes, &mut copy_batch)?;
             }
-            let log_end = files.scan(from.max(files.local_log_start), &mut hint, &mut copy_batch)?;
+            // This is the log end offset, or `None` if `copy_batch` has stopped it at a replica's high watermark.
+            let log_end = files.scan(from.max(files.local_log_start), &mut resume_from, &mut copy_batch)?;
             self.metadata_files = files.metadata_files(self.topic_id, from, self.has_transactions).into();
             match log_end {
-                // The scan has stopped at the high watermark of a replica.
                 None => Ok(()),
                 Some(log_end) if log_end == self.end().offset => Ok(()),
                 Some(_) => Err(changed.clone()),
@@ -247,15 +270,14 @@ impl PartitionCopy {
         })
     }
 
-    /// Appends a new batch to the copy. Returns `false` if compaction has changed the batch, if it does not start where
-    /// the copy ends, or if its dependencies exceed `budget`.
+    /// Appends a new batch to the copy. On success, reduces `budget` by the number of its dependencies.
     fn try_copy_batch(
         &mut self,
         batch: &BatchLocation,
         bytes: &[u8],
         budget: &mut usize,
         staging: &mut Staging<'_>,
-    ) -> Result<bool> {
+    ) -> Result<BatchOutcome> {
         let start = self.end();
         let header = &batch.header;
         let mut copy = if start.segment_base == batch.segment {
@@ -267,11 +289,11 @@ impl PartitionCopy {
         let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
         let continues_copy = header.base_offset() == copy.end_offset && batch.position == copy.len;
         if !is_complete || !continues_copy {
-            return Ok(false);
+            return Ok(BatchOutcome::SourceChanged);
         }
         let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
         if dependencies.count() > *budget {
-            return Ok(false);
+            return Ok(BatchOutcome::OverBudget);
         }
         *budget -= dependencies.count();
         staging.append(&mut copy, bytes)?;
@@ -287,7 +309,7 @@ impl PartitionCopy {
         if dependencies.count() > 0 {
             self.window.batches.push((start, dependencies));
         }
-        Ok(true)
+        Ok(BatchOutcome::Copied)
     }
 
     /// Returns the offsets that the source had above its high watermark at the last scan. Only a replica has any.
