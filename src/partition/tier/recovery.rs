@@ -2,7 +2,7 @@
 //!
 //! Only recovery and the holder of both the removal lock and the writer lock may call these functions.
 
-use super::state::IfFileMissing;
+use super::state::FileRequirement;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
 use crate::partition::metadata::flags::FlagsFile;
@@ -15,12 +15,12 @@ pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) ->
     if config.is_none() && !dir.tier.was_tiered() {
         return Ok(());
     }
-    let if_missing = match FlagsFile::read(&*dir.storage, &dir.path) {
-        Ok(Some(file)) if !file.requires_tier_file => IfFileMissing::NewTier,
-        Ok(_) | Err(Error::CorruptFile { .. }) => IfFileMissing::Lost,
+    let requirement = match FlagsFile::read(&*dir.storage, &dir.path) {
+        Ok(Some(file)) if !file.requires_tier_file => FileRequirement::NotRequired,
+        Ok(_) | Err(Error::CorruptFile { .. }) => FileRequirement::Required,
         Err(error) => return Err(error),
     };
-    dir.tier.load(config, if_missing);
+    dir.tier.load(config, requirement);
     Ok(())
 }
 

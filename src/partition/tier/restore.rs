@@ -3,6 +3,9 @@
 //! The *manifest* is the object in the bucket that lists a partition's uploaded records, and the *tiered offset* is
 //! their end. A [`RestartPoint`] has what a log needs to continue at that offset: the manifest, the producer state, and
 //! the aborted transactions of the last object.
+//!
+//! Only records below the last stable offset are uploaded, so every uploaded transaction is decided, even if its marker
+//! follows the object. A transaction that the object does not list as aborted has therefore committed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -178,6 +181,8 @@ impl TierRestore<'_> {
                 }
             };
             for (header, _) in chunk.batches_from(offset) {
+                // The aborted transaction may have begun inside the gap, after its producer's commit. No batch that is
+                // read here starts such a transaction, so look at those of all producers.
                 let since_gap = gap.start..header.next_offset();
                 for aborted in index.aborted.iter().filter(|aborted| since_gap.contains(&aborted.first_offset)) {
                     needed.extend(commits.extract_if(.., |commit| commit.producer_id == aborted.producer_id));
@@ -302,8 +307,10 @@ impl TierRestore<'_> {
     pub(crate) fn adopt_rebuilt_manifest(&self, tier: TierId, manifest: &Manifest) -> Result<()> {
         self.partition.tiered_log().update_tier(tier, |state| {
             state.tiered_offset = state.tiered_offset.min(manifest.end);
-            // The next claim must not take this manifest for the work of another copy of the log.
+            // The inherited end bounds what earlier leaders can have uploaded. Raise it to cover this manifest, so that
+            // the next claim does not take the manifest for the work of another copy of the log.
             state.inherited_end = state.inherited_end.max(manifest.end.min(self.partition.log_end_offset()));
+            // No segment may leave the disk until the leader has found its records in the bucket again.
             state.confirmed_end = Offset::ZERO;
             state.manifest = None;
             state.faults = Faults::default();

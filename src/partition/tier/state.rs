@@ -80,7 +80,7 @@ pub(crate) struct TierTracker {
     files: Mutex<TierFiles>,
     /// The value for [`TierFile::synced_offset`]. Only recovery and the holder of the writer lock may change it.
     synced_offset: Mutex<Offset>,
-    flag: Mutex<Flag>,
+    flag: Mutex<RequirementFlag>,
     /// Mirrors the access in [`TierState::config`], so that an append needs no lock.
     is_read_replica: AtomicBool,
     /// Mirrors [`TierState::conflict`], for the same reason.
@@ -95,21 +95,21 @@ pub(crate) struct TierTracker {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CompactionSuspension(Arc<()>);
 
-/// What the absence of the tier file means. This is stored as a bit in the partition's flags.
+/// Whether the tier file must exist. This is stored as a bit in the partition's flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IfFileMissing {
+pub(super) enum FileRequirement {
     /// The file was never created, so no record has left the disk.
-    NewTier,
-    /// The file was lost, so the bucket may have records below the local log start offset.
-    Lost,
+    NotRequired,
+    /// If the file is missing, it was lost, and the bucket may have records below the local log start offset.
+    Required,
 }
 
-/// The value that [`IfFileMissing`] should have, and the value that the partition's flags have on the disk.
+/// The [`FileRequirement`] that the partition's flags should have, and the one that they have on the disk.
 #[derive(Clone, Copy, Debug)]
-struct Flag {
-    wanted: IfFileMissing,
+struct RequirementFlag {
+    wanted: FileRequirement,
     /// `None` after a failed write, because the failed write or any later write of the flags may have changed the bit.
-    stored: Option<IfFileMissing>,
+    stored: Option<FileRequirement>,
 }
 
 impl TierTracker {
@@ -118,7 +118,10 @@ impl TierTracker {
             state: Mutex::new(None),
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
             synced_offset: Mutex::new(TierFile::synced_offset(entries).unwrap_or_default()),
-            flag: Mutex::new(Flag { wanted: IfFileMissing::NewTier, stored: Some(IfFileMissing::NewTier) }),
+            flag: Mutex::new(RequirementFlag {
+                wanted: FileRequirement::NotRequired,
+                stored: Some(FileRequirement::NotRequired),
+            }),
             is_read_replica: AtomicBool::new(false),
             has_conflict: AtomicBool::new(false),
             initial_tier: TierFile::find(entries).map(|file| file.id),
@@ -184,7 +187,7 @@ impl TierTracker {
 
     /// Returns whether the tier file has been created, so that its absence would mean that it was lost.
     pub(crate) fn requires_file(&self) -> bool {
-        self.flag.lock().wanted == IfFileMissing::Lost
+        self.flag.lock().wanted == FileRequirement::Required
     }
 
     /// Returns whether the directory had a current tier when it was opened.
@@ -193,18 +196,18 @@ impl TierTracker {
     }
 
     /// Sets the initial state. `stored` comes from the partition's flags.
-    pub(super) fn load(&self, config: Option<PartitionTiering>, stored: IfFileMissing) {
+    pub(super) fn load(&self, config: Option<PartitionTiering>, stored: FileRequirement) {
         let log_start = match (self.initial_tier, stored) {
             // The tier file was lost, so any offset may still be in the bucket.
-            (None, IfFileMissing::Lost) => Offset::ZERO,
+            (None, FileRequirement::Required) => Offset::ZERO,
             // Recovery lowers this to the local log start offset.
             _ => Offset::MAX,
         };
         self.configure(config, log_start);
         // If the topic has another tier now, or none, the stored bit describes the previous tier's file.
         let has_left_tier = self.id() != self.initial_tier && self.was_tiered();
-        let wanted = if has_left_tier { IfFileMissing::NewTier } else { stored };
-        *self.flag.lock() = Flag { wanted, stored: Some(stored) };
+        let wanted = if has_left_tier { FileRequirement::NotRequired } else { stored };
+        *self.flag.lock() = RequirementFlag { wanted, stored: Some(stored) };
     }
 
     /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
@@ -219,7 +222,7 @@ impl TierTracker {
         }
         let state = config.map(|config| self.initial_state(config, log_start));
         *self.state.lock() = state;
-        self.flag.lock().wanted = IfFileMissing::NewTier;
+        self.flag.lock().wanted = FileRequirement::NotRequired;
     }
 
     fn initial_state(&self, config: PartitionTiering, log_start: Offset) -> TierState {
@@ -267,10 +270,11 @@ impl TierTracker {
         let Some(file) = file else {
             // The partition is not tiered. Keep the file of the previous tier until the stored flags no longer require
             // a file. Otherwise, if the partition got a new tier, that tier's file would count as lost.
-            return if self.is_flag_stored() { files.save(None) } else { Ok(()) };
+            let stored = self.flag.lock().stored;
+            return if stored == Some(FileRequirement::NotRequired) { files.save(None) } else { Ok(()) };
         };
         match files.save(Some(file)) {
-            Ok(()) => self.flag.lock().wanted = IfFileMissing::Lost,
+            Ok(()) => self.flag.lock().wanted = FileRequirement::Required,
             Err(error) if error.is_disk_full() && files.get(file.id).is_none() => {}
             Err(error) => return Err(error),
         }

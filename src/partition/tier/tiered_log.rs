@@ -3,6 +3,10 @@
 //! The *manifest* is the object in the bucket that lists the partition's uploaded records, and the *tiered offset* is
 //! their end. An *eviction* removes uploaded segments from the disk.
 //!
+//! The tiered offset is stored on the disk, and says only that the records were uploaded at some time. An eviction also
+//! needs the *confirmed end*, below which the leader has found the records in the bucket. The confirmed end is 0 after
+//! a restart. A leader then takes it from the manifest, and a follower from its leader.
+//!
 //! A topic can get a new tier while an upload to the old one is running. A method that takes a tier id therefore does
 //! nothing unless the partition still has that id.
 
@@ -35,8 +39,8 @@ impl<'a> TieredLog<'a> {
         Self { dir: &inner.dir, published: &inner.published, settings: &inner.settings, health: &inner.health }
     }
 
-    /// Records a committed manifest that matches the log, and makes its end the tiered offset. Retention uses its
-    /// entries and those of `first_page`. Does not block.
+    /// Records a manifest that is stored in the bucket and matches the log. Its end becomes the tiered offset and the
+    /// confirmed end. Retention uses its entries and those of `first_page`, its oldest list of objects. Does not block.
     pub(crate) fn set_manifest(&self, tier: TierId, manifest: Arc<Manifest>, first_page: Option<Arc<Page>>) {
         self.update_tier(tier, |state| {
             state.tiered_offset = manifest.end.min(self.published.log_end());
@@ -47,7 +51,7 @@ impl<'a> TieredLog<'a> {
         });
     }
 
-    /// Sets the offset below which a follower's leader permits evictions. Does not block.
+    /// Sets a follower's confirmed end to the offset below which its leader permits evictions. Does not block.
     pub(crate) fn follow_evictable_end(&self, tier: TierId, offset: Offset) {
         self.update_tier(tier, |state| state.confirmed_end = offset);
     }
@@ -115,20 +119,23 @@ impl<'a> TieredLog<'a> {
         if end <= offsets.log_end { Some(view.epochs.clone()) } else { None }
     }
 
-    /// Returns `true` if the latest maintenance had to keep a sealed segment beyond the local retention, or could not
-    /// free space that the log needs, only because records were not uploaded yet. Does not block.
+    /// Returns `true` if one of these waits for records to be uploaded. Does not block.
+    ///
+    /// - The latest maintenance, which had to keep a sealed segment beyond the local retention, or could not free space
+    ///   that the log needs.
+    /// - Compaction, which waits for the upload of each sealed segment below the last stable offset.
     pub(crate) fn is_waiting_for_upload(&self) -> bool {
         let tier = &self.dir.tier;
-        let Some(mut wanted) = tier.with_state(|state| state.requests.upload_for_space) else { return false };
+        let Some(for_space) = tier.with_state(|state| state.requests.upload_for_space) else { return false };
         let (view, offsets) = self.published.load();
-        // Compaction waits for the upload of each stable, sealed segment.
-        if self.settings.is_compacted()
-            && let Some(segment) = view.segments.get(view.segment_index(offsets.last_stable))
-        {
-            wanted = wanted.max(segment.base_offset());
-        }
+        let for_compaction = if self.settings.is_compacted() {
+            view.segments.get(view.segment_index(offsets.last_stable)).map(|segment| segment.base_offset())
+        } else {
+            None
+        };
         let tiered_offset = tier.with_state(|state| state.tiered_offset).unwrap_or_default();
-        wanted > view.log_start().max(tiered_offset)
+        let pending_start = view.log_start().max(tiered_offset);
+        for_space > pending_start || for_compaction.is_some_and(|end| end > pending_start)
     }
 
     /// Returns the first retained offset that is not known to be uploaded. Does not block.
@@ -166,6 +173,9 @@ impl<'a> TieredLog<'a> {
     ///
     /// Each remote entry of the manifest is called a *span*. Suppose that a span has 1,000 bytes at the offsets
     /// `100..200`. For `offset` 175, a quarter of it is unread, so it adds 250 bytes. Later spans count in full.
+    ///
+    /// Suppose also that the largest timestamp is 1,000 in the previous span, and 2,000 in this one. Each offset then
+    /// takes 10 ms. The span has 24 offsets after 175, so that offset gets the timestamp 1,760.
     pub(crate) fn locate_remote(
         &self,
         view: &LogSegments,
@@ -175,6 +185,7 @@ impl<'a> TieredLog<'a> {
         let Some(tier) = self.dir.tier.state() else { return Ok(local) };
         let mut bytes = 0_u64;
         let mut timestamp = None;
+        let mut previous_max_timestamp = None;
         for span in remote_spans(&tier, view, local.log_end_offset)?.unwrap_or_default() {
             let summary = span.summary;
             let count = summary.end_offset.0 - summary.base_offset.0;
@@ -182,11 +193,11 @@ impl<'a> TieredLog<'a> {
             bytes = bytes.saturating_add(scale(summary.bytes, unread_count, count));
             if summary.base_offset <= offset {
                 let newest = span.max_timestamp;
-                // `timestamp` is the largest timestamp of the previous span, if there is one, because all of that span
-                // is below `offset`. It serves as the oldest timestamp of this span.
-                let oldest = timestamp.unwrap_or(newest).min(newest);
+                // A span records no oldest timestamp, so assume that it starts when the previous one ends.
+                let oldest = previous_max_timestamp.unwrap_or(newest).min(newest);
                 let later_millis = scale(newest.0.abs_diff(oldest.0), unread_count.saturating_sub(1), count);
                 timestamp = Some(Timestamp(newest.0.saturating_sub_unsigned(later_millis)));
+                previous_max_timestamp = Some(newest);
             }
         }
         Ok(OffsetLocation {

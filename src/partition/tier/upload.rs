@@ -41,8 +41,41 @@ pub(crate) struct Upload {
 pub(crate) struct UploadReader {
     /// Where the previous object has ended. It is reused only if the next object starts there, in the same log.
     position: Option<Position>,
-    /// If set, reads stop here or at the first open transaction, instead of at the last stable offset.
-    uploaded_end: Option<Offset>,
+    limit: Limit,
+}
+
+/// How far an [`UploadReader`] reads.
+#[derive(Clone, Copy, Debug, Default)]
+enum Limit {
+    /// Up to the last stable offset, for an ordinary upload.
+    #[default]
+    LastStable,
+    /// Up to `end` or the first open transaction, for `Log::attach_store`, which uploads records again if the bucket
+    /// lacks them. They were uploaded before, and so are committed even if the high watermark has yet to reach them.
+    Reupload { end: Offset },
+}
+
+/// The offsets that bound one read.
+struct UploadBounds {
+    /// The batches below this offset can be uploaded.
+    stable_end: Offset,
+    /// The markers of those batches' transactions are below this offset.
+    markers_end: Offset,
+}
+
+impl Limit {
+    /// The caller must hold the writer lock, so that the partition's producer state matches `offsets`.
+    fn bounds(self, partition: &PartitionHandle, offsets: LogOffsets) -> UploadBounds {
+        match self {
+            Self::LastStable => UploadBounds { stable_end: offsets.last_stable, markers_end: offsets.high_watermark },
+            Self::Reupload { end } => {
+                let producers = partition.inner.producers.lock();
+                let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
+                let stable_end = open_transactions.fold(end.min(offsets.log_end), Offset::min);
+                UploadBounds { stable_end, markers_end: offsets.log_end }
+            }
+        }
+    }
 }
 
 /// An offset in one version of a partition's log, and the producer state there.
@@ -56,10 +89,9 @@ struct Position {
 }
 
 impl UploadReader {
-    /// Returns a reader of the batches below `end`. They were uploaded before, and so are committed even if the high
-    /// watermark has yet to reach them.
+    /// Returns a reader of the batches below `end`, which must have been uploaded before. See [`Limit::Reupload`].
     pub(crate) const fn ending_at(end: Offset) -> Self {
-        Self { position: None, uploaded_end: Some(end) }
+        Self { position: None, limit: Limit::Reupload { end } }
     }
 
     /// Reads and verifies the stable batches from `start` on, across segments, until they reach the size of an object.
@@ -75,20 +107,14 @@ impl UploadReader {
         let inner = &*partition.inner;
         inner.dir.check_online()?;
         let mut writer = inner.lock_writer()?;
-        let (view, mut offsets) = inner.published.load();
-        if let Some(end) = self.uploaded_end {
-            // These batches are known to be committed, so compute the last stable offset without the high watermark.
-            let producers = inner.producers.lock();
-            let open_transactions = producers.iter().filter_map(|(_, producer)| producer.txn_first_offset);
-            offsets.last_stable = open_transactions.fold(end.min(offsets.log_end), Offset::min);
-            offsets.high_watermark = offsets.log_end;
-        }
+        let (view, offsets) = inner.published.load();
+        let UploadBounds { stable_end, markers_end } = self.limit.bounds(partition, offsets);
         let start = start.max(view.log_start());
         if start < view.local_log_start {
             let detail = format!("offset {start} is neither on the disk nor in the manifest");
             return Err(Error::local_tier(&inner.dir.path, TierProblem::Diverged, detail));
         }
-        if start >= offsets.last_stable {
+        if start >= stable_end {
             return Ok(None);
         }
         let dir = Arc::downgrade(&inner.dir);
@@ -104,7 +130,8 @@ impl UploadReader {
 
         let builder = ObjectBuilder {
             view: &view,
-            offsets,
+            stable_end,
+            log_end: offsets.log_end,
             position: &mut position,
             batches: Vec::new(),
             index: ObjectIndex::default(),
@@ -114,7 +141,7 @@ impl UploadReader {
         // The uploaded batches must be synced. The object also records the outcome of each transaction that is open at
         // its end. The markers of those transactions follow the object, and must be synced too.
         let has_open_transaction = position.producers.iter().any(|(_, producer)| producer.txn_first_offset.is_some());
-        let required_end = if has_open_transaction { offsets.high_watermark } else { position.offset };
+        let required_end = if has_open_transaction { markers_end } else { position.offset };
         if result.is_ok() && partition.synced_offset() < required_end {
             inner.flusher.flush()?;
         }
@@ -189,7 +216,8 @@ impl UploadSource<'_> {
 /// Collects the batches of one object, and advances a position past them.
 struct ObjectBuilder<'a> {
     view: &'a LogSegments,
-    offsets: LogOffsets,
+    stable_end: Offset,
+    log_end: Offset,
     position: &'a mut Position,
     batches: Vec<Bytes>,
     index: ObjectIndex,
@@ -253,8 +281,8 @@ impl ObjectBuilder<'_> {
         let mut max_timestamp = Chunk::NO_TIMESTAMP;
         let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
         while size < target {
-            let stable = position.offset..self.offsets.last_stable;
-            let read = read_batches(self.view, self.offsets.log_end, stable, target - size)?;
+            let stable = position.offset..self.stable_end;
+            let read = read_batches(self.view, self.log_end, stable, target - size)?;
             position.offset = read.next_offset;
             if read.batches.is_empty() {
                 break;

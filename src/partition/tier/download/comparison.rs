@@ -68,8 +68,14 @@ impl CopyDownloader<'_> {
             return Err(Error::LogChanged { offset: copy.offsets.start });
         }
         let comparison = match verdict {
-            Verdict::Complete if !self.partition.corruption().needs_repair() => Comparison::Complete,
-            _ => Comparison::Inconclusive { retry_at: inner.clock.monotonic().after(RETRY_INTERVAL) },
+            Verdict::Complete | Verdict::CopyOutdated if !self.partition.corruption().needs_repair() => {
+                Comparison::Complete
+            }
+            // The log is not known to be complete: it awaits a repair or a download, or the copy cannot tell. The
+            // leader must not replace the copy with this log yet, and compares them again later.
+            Verdict::Complete | Verdict::CopyOutdated | Verdict::Lacks(_) | Verdict::Inconclusive => {
+                Comparison::Inconclusive { retry_at: inner.clock.monotonic().after(RETRY_INTERVAL) }
+            }
         };
         inner.dir.tier.with_state(|state| state.download.comparison = comparison);
         drop(writer);
@@ -106,7 +112,7 @@ impl CopyDownloader<'_> {
             // Before the topic was tiered, a replica may have removed tombstones above the end of the copy. The copy
             // may still have the records that they deleted, and a download would revive those. The leader must replace
             // the copy instead.
-            return Ok(Verdict::Complete);
+            return Ok(Verdict::CopyOutdated);
         }
         if start < local.view.local_log_start {
             // The log has lost its beginning. Given an empty range, `covers_any` checks the offset `start`.
@@ -139,6 +145,9 @@ impl CopyDownloader<'_> {
     /// Compaction may instead have removed the record because of a tombstone that the copy does not show. That
     /// tombstone would be in an unreadable part of the copy, or above its end. For example, let the copy end at 100,
     /// and the record be at 40. With a cleaned offset of 120, a tombstone may have been at 110.
+    ///
+    /// Unlike a tombstone horizon above the end of the copy, such a cleaned offset does not make the copy outdated. It
+    /// shows only that compaction has run there, and not that it has removed tombstones.
     fn judge_missing_record(
         &self,
         offset: Offset,
@@ -158,6 +167,8 @@ impl CopyDownloader<'_> {
 enum Verdict {
     /// It has all that compaction would retain.
     Complete,
+    /// Nothing was compared, because the copy may have keys that were since deleted. The log is trusted instead.
+    CopyOutdated,
     /// It has lost the record at this offset.
     Lacks(Offset),
     /// A record is absent, but the copy cannot show whether it was lost.

@@ -3,7 +3,13 @@
 //!
 //! The damage is either in the partition's findings, or *suspected*: noted only in memory, for example by a read that
 //! has failed. After a download, the ranges that the bucket could not repair are *unavailable*, and nothing waits for
-//! them any more. This file stores nothing on the disk.
+//! them any more.
+//!
+//! A log is *incomplete* if the bucket is known to have records that the log lacks, for example because a comparison
+//! has found some. A read could take the missing records for a gap from compaction, so the partition rejects clients
+//! until the next download has finished.
+//!
+//! This file stores nothing on the disk.
 
 use std::ops::Range;
 use std::sync::{OnceLock, Weak};
@@ -60,18 +66,23 @@ impl PartitionDir {
     /// at its offset.
     pub(super) fn damaged_offsets(&self) -> Vec<Range<Offset>> {
         let state = self.tier.with_state(|state| (state.config.access, state.download.suspected.clone()));
-        let Some((BucketAccess::Owner, mut damaged)) = state else { return Vec::new() };
-        if !self.corruption.needs_repair() {
-            // A replica suspects ranges only during a repair. If that has ended in another way, they are out of date.
-            return if self.kind == PartitionKind::Replica { Vec::new() } else { damaged };
-        }
-        for range in self.corruption.findings().ranges {
-            // A stand-in only reports that the findings file was unreadable, and names no offsets.
-            if range.was_durable && !range.is_stand_in() {
-                damaged.push(range.offsets);
+        let Some((BucketAccess::Owner, suspected)) = state else { return Vec::new() };
+        match (self.corruption.needs_repair(), self.kind) {
+            (true, _) => {
+                let mut damaged = suspected;
+                for range in self.corruption.findings().ranges {
+                    // A stand-in only reports that the findings file was unreadable, and names no offsets.
+                    if range.was_durable && !range.is_stand_in() {
+                        damaged.push(range.offsets);
+                    }
+                }
+                damaged
             }
+            // A replica suspects ranges only while it needs a repair. The repair has ended without a download, for
+            // example with records from another replica, so any suspected ranges are out of date.
+            (false, PartitionKind::Replica) => Vec::new(),
+            (false, _) => suspected,
         }
-        damaged
     }
 
     /// Returns the lowest damaged range that is not equal to one of `ranges`.
@@ -80,7 +91,8 @@ impl PartitionDir {
         outside.min_by_key(|offsets| offsets.start)
     }
 
-    /// Returns whether the partition has damage that was not looked up in the bucket yet. Does not block.
+    /// Returns whether the partition is incomplete, or has damage that was not looked up in the bucket yet. Does not
+    /// block.
     pub(crate) fn awaits_download(&self) -> bool {
         let unavailable = self.tier.with_state(|state| state.download.unavailable.clone()).unwrap_or_default();
         let has_new_damage = self.damaged_offsets().iter().any(|offsets| !is_within_any(offsets, &unavailable));
@@ -121,6 +133,7 @@ impl PartitionDir {
     }
 
     /// Marks the damage that remains in the `searched` ranges as unavailable, and schedules another attempt for it.
+    /// The log no longer counts as incomplete, even if damage remains.
     pub(super) fn finish_download(&self, searched: &[Range<Offset>], now: MonotonicTime) {
         let mut unavailable = self.damaged_offsets();
         unavailable.retain(|offsets| searched.contains(offsets));

@@ -18,6 +18,7 @@ use crate::partition::compaction::CleanedSegmentWriter;
 use crate::partition::corruption::findings::Findings;
 use crate::partition::corruption::segment_repair::seal_segment;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::published::LogSegments;
 use crate::partition::recovery::report::CorruptRange;
 use crate::record::header::BatchHeader;
 use crate::segment::{Segment, SegmentConfig, SegmentFileName, SegmentReader};
@@ -56,44 +57,27 @@ impl<'a> Rewrite<'a> {
         result
     }
 
-    /// Selects and seals the segments. Returns `None` if they no longer exist.
+    /// Selects and seals the segments. Returns `None` if there is nothing to rewrite.
     fn plan(partition: &'a PartitionHandle, copy: &UploadedCopy, damaged: Offset) -> Result<Option<Self>> {
         let view = partition.inner.published.view();
-        let is_compacted = partition.inner.settings.is_compacted();
-        // The segments that contain `first` and `last` are rewritten, and all segments between them.
-        let (first, last) =
-            if is_compacted { (Offset::ZERO, Offset(copy.offsets.end.0 - 1)) } else { (damaged, damaged) };
-        let Some(last_segment) = view.segments.get(view.segment_index(last)) else { return Ok(None) };
-        let writer = seal_segment(partition, last_segment.base_offset())?;
-        let local = LocalCopy::new(partition);
-        let view = &local.view;
-        let first_index = view.segment_index(first);
-        let last_index = view.segment_index(last);
-        let (indexes, end) = match view.next_base(last_index) {
-            Some(end) => (first_index..last_index + 1, end),
-            // All records are lost, so the new segments go before the empty active one.
-            None if last_index == 0 && last < last_segment.base_offset() => (0..0, last_segment.base_offset()),
-            None => return Ok(None),
+        let scope = if partition.inner.settings.is_compacted() {
+            Scope::CompactedPrefix { uploaded: copy.offsets.clone() }
+        } else {
+            Scope::OneSegment { damaged }
         };
-        let originals: Vec<_> = view.segments.range(indexes).cloned().collect();
-        let mut start = originals.first().map_or(end, |segment| segment.base_offset());
-        let mut local_start = view.local_log_start;
-        if is_compacted {
-            // A compacted log keeps its segments on the disk after their upload. Any retained records before its first
-            // segment were therefore lost.
-            local_start = local_start.min(view.log_start().max(copy.offsets.start));
-            start = start.min(local_start);
-        } else if damaged < start {
+        let Some(last_segment) = view.segments.get(view.segment_index(scope.last_offset())) else { return Ok(None) };
+        let last_base = last_segment.base_offset();
+        let writer = seal_segment(partition, last_base)?;
+        // Sealing may have added a segment, so the selection needs a new view.
+        let local = LocalCopy::new(partition);
+        let Some(Selection { originals, offsets, local_start }) = scope.select(&local.view, last_base) else {
             return Ok(None);
-        }
-        if start == end {
-            return Ok(None);
-        }
+        };
         Ok(Some(Self {
             partition,
             local,
             originals,
-            offsets: start..end,
+            offsets,
             local_start,
             rewind_count: writer.rewind_count(),
             lost: Vec::new(),
@@ -103,11 +87,12 @@ impl<'a> Rewrite<'a> {
     }
 
     fn copy_batches(&mut self, copy: &mut UploadedCopy) -> Result<()> {
-        let mut offset = self.offsets.start;
-        self.offsets.start = self.output_base_offset(copy)?;
+        let read_start = self.offsets.start;
+        self.offsets.start = self.output_base_offset(copy, read_start)?;
         self.create_output()?;
         // An offset below the start of either copy was deleted, and so does not count as lost.
         let first_retained = self.local_start.max(copy.offsets.start);
+        let mut offset = read_start;
         while offset < self.offsets.end {
             let piece = self.read(copy, offset)?;
             match piece.batches {
@@ -119,15 +104,17 @@ impl<'a> Rewrite<'a> {
         Ok(())
     }
 
-    /// Returns the start of the first new segment. If the log starts in the middle of a batch, that batch is included.
-    fn output_base_offset(&self, copy: &mut UploadedCopy) -> Result<Offset> {
-        let start = self.offsets.start;
-        let log_start = start.max(copy.offsets.start);
-        if start > self.local_start || !copy.offsets.contains(&log_start) {
-            return Ok(start);
+    /// Returns the base offset of the first new segment. This is `read_start`, unless the log starts in the middle of
+    /// an uploaded batch. For example, if it starts at 25 in the batch `20..30`, the segment starts at 20.
+    fn output_base_offset(&self, copy: &mut UploadedCopy, read_start: Offset) -> Result<Offset> {
+        let log_start = read_start.max(copy.offsets.start);
+        let is_first_segment = read_start <= self.local_start;
+        let is_uploaded = copy.offsets.contains(&log_start);
+        if !is_first_segment || !is_uploaded {
+            return Ok(read_start);
         }
         let batches = copy.read(log_start)?.batches.unwrap_or_default();
-        Ok(batches.first().map_or(start, |(header, _)| start.min(header.base_offset())))
+        Ok(batches.first().map_or(read_start, |(header, _)| read_start.min(header.base_offset())))
     }
 
     fn create_output(&self) -> Result<()> {
@@ -288,6 +275,70 @@ impl<'a> Rewrite<'a> {
         if let Some(first) = ranges.find(|offsets| tail.start < offsets.end && offsets.start < tail.end) {
             findings.lost_offsets = Some(first.start.max(tail.start)..tail.end);
         }
+    }
+}
+
+/// The part of the log that a rewrite replaces.
+enum Scope {
+    /// The segment that contains `damaged`.
+    OneSegment { damaged: Offset },
+    /// All segments up to the one that contains the last uploaded offset.
+    CompactedPrefix { uploaded: Range<Offset> },
+}
+
+/// What a [`Scope`] covers in one view of the log. The fields are the initial values of those of [`Rewrite`].
+struct Selection {
+    originals: Vec<Arc<SegmentReader>>,
+    offsets: Range<Offset>,
+    local_start: Offset,
+}
+
+impl Scope {
+    const fn first_offset(&self) -> Offset {
+        match self {
+            Self::OneSegment { damaged } => *damaged,
+            Self::CompactedPrefix { .. } => Offset::ZERO,
+        }
+    }
+
+    const fn last_offset(&self) -> Offset {
+        match self {
+            Self::OneSegment { damaged } => *damaged,
+            Self::CompactedPrefix { uploaded } => Offset(uploaded.end.0 - 1),
+        }
+    }
+
+    /// Returns `None` if there is nothing to rewrite. `last_base` is the base offset of the segment that the caller has
+    /// found for [`Self::last_offset`], and has sealed unless it was empty.
+    fn select(&self, view: &LogSegments, last_base: Offset) -> Option<Selection> {
+        let first_index = view.segment_index(self.first_offset());
+        let last_index = view.segment_index(self.last_offset());
+        let (indexes, end) = match view.next_base(last_index) {
+            Some(end) => (first_index..last_index + 1, end),
+            // All records are lost, so the new segments go before the empty active one.
+            None if last_index == 0 && self.last_offset() < last_base => (0..0, last_base),
+            // The last offset falls to the active segment, which is never replaced.
+            None => return None,
+        };
+        let originals: Vec<_> = view.segments.range(indexes).cloned().collect();
+        let first_base = originals.first().map_or(end, |segment| segment.base_offset());
+        let (start, local_start) = match self {
+            // The damage precedes all segments, so none of them contains it.
+            Self::OneSegment { damaged } if *damaged < first_base => return None,
+            Self::OneSegment { .. } => (first_base, view.local_log_start),
+            // A compacted log keeps its segments on the disk after their upload. Any retained records before its first
+            // segment were therefore lost.
+            Self::CompactedPrefix { uploaded } => {
+                let first_retained = view.log_start().max(uploaded.start);
+                let local_start = view.local_log_start.min(first_retained);
+                (first_base.min(local_start), local_start)
+            }
+        };
+        if start == end {
+            // There is no segment to replace, and no retained offset is missing before the active one.
+            return None;
+        }
+        Some(Selection { originals, offsets: start..end, local_start })
     }
 }
 
