@@ -46,6 +46,9 @@ pub(super) struct ExpectedAbort {
 }
 
 impl ExpectedAbort {
+    /// The batch proves nothing: no entry is required, and none is ruled out.
+    const UNKNOWN: Self = Self { required: None, previous_marker: None, first_offset_limit: Offset::MAX };
+
     /// Returns whether the index must have an entry that ends at the batch.
     pub(super) const fn requires_entry(&self) -> bool {
         self.required.is_some()
@@ -76,30 +79,32 @@ impl ProducerVerifier {
 
     /// Processes the next valid batch.
     pub(super) fn add_batch(&mut self, header: &BatchHeader, bytes: &[u8]) -> ExpectedAbort {
-        let mut expected = ExpectedAbort { required: None, previous_marker: None, first_offset_limit: Offset::MAX };
         // Damage to deleted batches is never repaired, so the snapshots and the indexes may not reflect them.
         if header.last_offset() < self.log_start {
-            return expected;
+            return ExpectedAbort::UNKNOWN;
         }
         self.advance(header);
-        let Some(id) = header.producer_id() else { return expected };
+        let Some(id) = header.producer_id() else { return ExpectedAbort::UNKNOWN };
         let control = parse_control_record(header, bytes);
         let latest = self.latest.entry(id).or_default();
-        expected.previous_marker = latest.marker;
+        let previous_marker = latest.marker;
         if control.and_then(ControlRecord::transaction_result).is_some() {
             latest.marker = Some(header.last_offset());
         } else if let Some(sequence) = header.last_sequence() {
             latest.data = Some((header.last_offset(), sequence));
         }
         let aborted = self.track_transactions(header, control);
-        if matches!(control, Some(ControlRecord::Abort { .. })) {
-            expected.required = aborted;
-        }
-        if aborted.is_none() {
+        let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
+        match aborted {
+            Some(_) if is_abort_marker => {
+                ExpectedAbort { required: aborted, previous_marker, first_offset_limit: Offset::MAX }
+            }
+            // The batch has a newer epoch than its producer's open transaction, whose marker was therefore lost. That
+            // transaction counts as aborted. The index may have an entry for it here, but need not.
+            Some(_) => ExpectedAbort { required: None, previous_marker, first_offset_limit: Offset::MAX },
             // The batch can still abort a transaction whose records the scan has missed, but no later one.
-            expected.first_offset_limit = self.complete_from;
+            None => ExpectedAbort { required: None, previous_marker, first_offset_limit: self.complete_from },
         }
-        expected
     }
 
     /// Moves past the offsets of a batch. Forgets the open transactions after a gap, or at [`MAX_PRODUCERS`].
@@ -117,7 +122,7 @@ impl ProducerVerifier {
         self.end = header.next_offset();
     }
 
-    /// Returns the transaction that the batch aborts, if any.
+    /// Returns the transaction that the batch aborts, either as an abort marker or by starting a newer producer epoch.
     fn track_transactions(
         &mut self,
         header: &BatchHeader,

@@ -102,6 +102,17 @@ pub(crate) enum Swap {
     Segments,
 }
 
+/// The files that a power loss may have damaged, because they may predate the last reboot and are never synced.
+#[derive(Clone, Copy)]
+enum PowerLossExposure {
+    /// The directory is a Kafka broker's. A broker syncs its indexes, so a power loss explains no damage to them.
+    NoFiles,
+    /// The inventory is from the current boot, and says that only the files named after a lower offset predate it.
+    FilesBelow(Offset),
+    /// No inventory is from the current boot, so the machine may have rebooted after any file was written.
+    AllFiles,
+}
+
 /// The expected state of a partition's segments, according to its checkpoints and other metadata files.
 pub(crate) struct StoredState {
     /// The segments that should exist, by base offset.
@@ -109,8 +120,7 @@ pub(crate) struct StoredState {
     /// The segments that a broker's interrupted compaction has left beside the ones that they replace. `segments` does
     /// not list the replaced ones.
     pub(crate) merges: Vec<Merge>,
-    /// The files that are named after a lower offset may have been written before the machine last rebooted.
-    pre_reboot_end: Offset,
+    power_loss_exposure: PowerLossExposure,
     pub(crate) log_start: Offset,
     pub(crate) recovery_point: Offset,
     pub(crate) expected: ExpectedLog,
@@ -147,19 +157,22 @@ impl StoredState {
         let checkpoints = local.offsets(name, parent);
         let mut files = FileChecker { storage, path, entries: &entries, problems: local.problems };
         files.report_stale_segments(&stale_bases);
-        // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
-        // not apply to the partition.
+        // The clean-shutdown file is in the partition's own directory, or in that of its log. A lock file shows that
+        // the partition was last opened without its log, so the log's file does not apply.
         let is_clean = local.is_clean || (parent.is_clean && !files.exists(LOCK_FILE_NAME));
+        // A Kafka broker writes no flags file.
         let is_imported = !files.exists(FLAGS_FILE);
 
         // Read the other metadata files.
         let flags = files.read_flags()?;
         files.check_user_metadata(flags.unwrap_or(PartitionFlags::UNKNOWN))?;
-        // An inventory from the current boot tells below which offset the segments predate that boot. Any other
-        // inventory tells nothing, so the machine may have rebooted after any of the files was written.
-        let (may_have_rebooted, pre_reboot_end) = match inventory.boot_start(storage) {
-            Some(offset) => (false, offset),
-            None => (true, Offset::MAX),
+        // Unless the inventory is from the current boot, a power loss may have followed the partition's last write.
+        let boot_start = inventory.boot_start(storage);
+        let may_have_rebooted = boot_start.is_none();
+        let power_loss_exposure = match boot_start {
+            _ if is_imported => PowerLossExposure::NoFiles,
+            Some(offset) => PowerLossExposure::FilesBelow(offset),
+            None => PowerLossExposure::AllFiles,
         };
         if may_have_rebooted {
             files.check_journal()?;
@@ -180,24 +193,27 @@ impl StoredState {
             files.report_unexpected_segment(base);
         }
         let swap = find_swap(&entries, &logs, &inventory);
-        let current: Vec<_> =
+        // The `.log` files, with each committed `.log.swap` file in place of the segments that it replaces.
+        let segments_after_swaps: Vec<_> =
             current_segments(storage, path, &entries).iter().map(|(base, file)| (*base, file.len)).collect();
         let is_metadata_log = name.topic.starts_with("__taffrail_");
         let evidence = Evidence {
-            files: if swap == Some(Swap::BatchSplit) { &logs } else { &current },
+            // The swap file of a batch split replaces only a batch, and no segment.
+            files: if swap == Some(Swap::BatchSplit) { &logs } else { &segments_after_swaps },
             inventory: &inventory,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
             flags,
             findings: &findings,
             writes: UnsyncedWrites::new(storage, &inventory, is_clean, files.exists(SYNC_FAILED_FILE)),
+            // As in recovery, only a topic's partition counts as a replica, which must reach its stored high watermark.
+            // A node opens its metadata log as `PartitionKind::Metadata` instead.
             is_replica: parent.is_cluster_node && !is_metadata_log,
         };
         let mut state = Self {
             segments: SortedMap::new(),
             merges: Vec::new(),
-            // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
-            pre_reboot_end: if is_imported { Offset::ZERO } else { pre_reboot_end },
+            power_loss_exposure,
             log_start: evidence.stored_log_start(),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected: ExpectedLog::new(&evidence),
@@ -232,7 +248,12 @@ impl StoredState {
     /// Returns whether the files that are named after `offset` may predate the last reboot. That reboot may have
     /// followed a power loss, which can damage the files that are never synced.
     pub(super) fn may_have_seen_power_loss(&self, offset: Offset) -> bool {
-        offset < self.pre_reboot_end
+        let exposed_end = match self.power_loss_exposure {
+            PowerLossExposure::NoFiles => Offset::ZERO,
+            PowerLossExposure::FilesBelow(end) => end,
+            PowerLossExposure::AllFiles => Offset::MAX,
+        };
+        offset < exposed_end
     }
 
     pub(crate) fn merge_at(&self, base: Offset) -> Option<&Merge> {
@@ -240,7 +261,8 @@ impl StoredState {
     }
 
     /// Fills `segments` with the segments that recovery would keep, and `merges` with the interrupted compactions of a
-    /// broker that it would complete. `logs` has the base offset and the size of each `.log` file.
+    /// broker that it would complete. `logs` has the base offset and the size of each `.log` file. May advance
+    /// `log_start`.
     fn list_kept_segments(
         &mut self,
         storage: &dyn Storage,
@@ -258,6 +280,7 @@ impl StoredState {
             self.expected.allow_all_gaps();
         }
         self.list_segments(entries, inventory);
+        self.align_with_log_start();
         // Recovery ends the log in the first sealed segment that has lost unsynced writes.
         if let Some(torn) = find_torn_segment(storage, path, logs, &self.expected, self.epochs.entries(), None)? {
             self.segments.retain(|base, _| *base <= torn);
@@ -291,6 +314,10 @@ impl StoredState {
         if self.segments.is_empty() {
             self.segments.insert(self.log_start, SegmentStatus::Incomplete);
         }
+    }
+
+    /// Removes the segments that lie entirely below `log_start`, or advances `log_start` to the first segment.
+    fn align_with_log_start(&mut self) {
         match self.segments.range(..=self.log_start).next_back() {
             // The segment at `first` contains the log start offset, so the earlier segments are obsolete.
             Some((&first, _)) => self.segments.retain(|base, _| *base >= first),

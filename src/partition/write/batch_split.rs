@@ -90,14 +90,19 @@ impl BatchSplit {
 
 /// Repeats step 5 after a crash: durably removes the batch at `base` from the end of `segment`, if it is still there.
 ///
-/// `contiguous` means that the log has never had an offset gap. An earlier batch whose base offset is corrupt can look
-/// like the original batch. Such a batch must stay, so that it can be reported and repaired.
+/// `contiguous` means that the log has never had an offset gap.
 pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bool) -> Result<()> {
     let bounds = ReadBounds { contiguous, ..ReadBounds::default() };
     let reader = segment.reader();
     let has_original = match reader.header_for_offset(base, &bounds) {
         Ok(None) => false,
-        Ok(Some(header)) => header.base_offset() == base || reader.valid_end_offset(base)? == base,
+        // In a contiguous log, the search has also checked that this batch follows its predecessor without a gap.
+        Ok(Some(header)) if header.base_offset() == base => true,
+        // The batch reaches `base` but starts elsewhere. No checksum covers its base offset, so it is the original only
+        // if the valid batches before it end at `base`. For example, let `base` be 3, and each batch have one record.
+        // In `0, 1, 2, 7`, the last batch is the original. In `0, 1, 6`, it is batch 2 with a flipped bit, and must
+        // stay so that it can be reported and repaired.
+        Ok(Some(_)) => reader.valid_end_offset(base)? == base,
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
         Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
             let follows_valid_batch = reader.valid_end_offset(base)? == base;

@@ -154,7 +154,9 @@ impl ReadOnlyLog {
         Ok(is_named.then(|| id.to_owned()))
     }
 
-    /// Returns `false` if the log is a read replica or a rehearsed restore, which never changes its object store.
+    /// Returns `false` if the log never changes its object store, because it was restored from that store as a
+    /// [read replica](crate::tiering::RestoreMode::ReadReplica) or as a
+    /// [rehearsal](crate::tiering::RestoreMode::Rehearsal).
     ///
     /// # Errors
     ///
@@ -259,7 +261,10 @@ impl ReadOnlyLog {
 
     /// Backs up the log like [`Log::backup`], even while another process writes it. For a running node of a cluster,
     /// the call waits until that node has stored its high watermarks and has shown that it is in contact with its
-    /// cluster, which can add a minute or two. A node that is not running must have been closed last.
+    /// cluster, which can add a minute or two.
+    ///
+    /// A stopped node must have been closed cleanly, after the clients and the other nodes of its cluster. Its backup
+    /// has the state of that time, because its files cannot show whether the other nodes were started again.
     ///
     /// # Errors
     ///

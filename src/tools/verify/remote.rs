@@ -165,6 +165,9 @@ impl RemoteVerifier<'_> {
 
     /// Compares the last uploaded batch with the files of a standalone log that owns the bucket. Any other log can be
     /// behind the manifest.
+    ///
+    /// Describes the contradiction if the log has another batch there, or ends earlier. Returns `None` if they agree,
+    /// and also if they cannot be compared, as when the manifest is empty or the files are unreadable.
     fn find_contradiction(
         &self,
         partition: &VerifiedPartition,
@@ -183,12 +186,12 @@ impl RemoteVerifier<'_> {
         let source = PartitionSource { log, name: name.clone(), topic_id: None, visibility: Visibility::Written };
         // Unreadable files have been reported already.
         let local = source.with_files(|files| LocalBatch::find(files, last_offset)).ok()?;
-        let is_missing = match local {
+        let contradicts_manifest = match local {
             LocalBatch::BelowLocalLog => false,
             LocalBatch::Found { checksum } => uploaded_checksum.is_some_and(|uploaded| uploaded != checksum),
             LocalBatch::NotFound { log_end } => log_end < manifest.end,
         };
-        is_missing.then(|| format!("{name} lacks the record that was uploaded at offset {last_offset}"))
+        contradicts_manifest.then(|| format!("{name} lacks the record that was uploaded at offset {last_offset}"))
     }
 
     /// Checks the objects of `manifest` in offset order. Objects that are uploaded meanwhile are not checked.
@@ -283,7 +286,10 @@ impl LocalBatch {
             return Ok(Self::BelowLocalLog);
         }
         let mut checksum = 0;
-        let log_end = files.scan(offset, &mut None, &mut |batch, _| {
+        // This is the only scan, so there is no position of an earlier one to continue from.
+        let mut last_scanned = None;
+        // The callback stops the scan at the first batch. `scan` returns the log end offset only if nothing stopped it.
+        let log_end = files.scan(offset, &mut last_scanned, &mut |batch, _| {
             checksum = batch.header.checksum();
             Ok(ControlFlow::Break(()))
         })?;

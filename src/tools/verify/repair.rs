@@ -165,6 +165,7 @@ impl Plan {
         Ok(plan)
     }
 
+    /// `problems` are those of the top-level files, and one for each partition that the scan could not read.
     fn add_top_level_problems(&mut self, problems: Vec<Problem>, layout: Layout) {
         for problem in problems {
             if layout == Layout::StandaloneLog && is_repairable(&problem) {
@@ -188,9 +189,11 @@ impl Plan {
             return Ok(());
         }
         if metadata_partition.problems.iter().all(is_repairable) {
-            // This must come first, because a remaining problem rules out a reconstruction.
-            self.report.remaining.extend(metadata.check_bucket_known(&metadata_partition.path, partitions));
-            self.choose_new_metadata(metadata, partitions, layout)?;
+            let top_level_problems = &self.report.remaining;
+            let lost_bucket = metadata.check_bucket_known(&metadata_partition.path, partitions);
+            let reconstruction = Reconstruction::decide(layout, top_level_problems, lost_bucket.as_ref());
+            self.report.remaining.extend(lost_bucket);
+            self.choose_new_metadata(metadata, partitions, reconstruction)?;
         }
         if self.new_metadata.is_some() {
             self.report.repaired.extend(metadata_partition.problems);
@@ -222,14 +225,11 @@ impl Plan {
         &mut self,
         metadata: RecoveredMetadata,
         partitions: &mut [VerifiedPartition],
-        layout: Layout,
+        reconstruction: Reconstruction,
     ) -> Result<()> {
         self.new_metadata = match metadata.complete_log {
             Some(log) => Some((log, metadata.snapshot)),
-            // The other nodes depend on the original entries.
-            None if layout == Layout::ClusterNode => None,
-            // With a problem such as an unreadable partition, the new metadata could omit a partition.
-            None if !self.report.remaining.is_empty() => None,
+            None if reconstruction == Reconstruction::Unsafe => None,
             None => {
                 let log = metadata.reconstruct(partitions, &mut self.report.lost_settings)?;
                 Some((log, None))
@@ -299,6 +299,25 @@ impl Plan {
         }
         self.report.repaired.retain(|problem| !self.report.remaining.contains(problem));
         Ok(())
+    }
+}
+
+/// Whether a metadata log that has lost entries may be reconstructed from the partitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reconstruction {
+    Safe,
+    Unsafe,
+}
+
+impl Reconstruction {
+    /// `top_level_problems` are those that the repair cannot resolve. `lost_bucket` reports that the partitions are
+    /// tiered, but that the remaining metadata does not identify their bucket.
+    fn decide(layout: Layout, top_level_problems: &[Problem], lost_bucket: Option<&Problem>) -> Self {
+        // The other nodes of a cluster depend on the original entries.
+        let is_shared = layout == Layout::ClusterNode;
+        // These problems include the partitions that could not be read, which the new metadata could omit.
+        let may_omit_partition = !top_level_problems.is_empty();
+        if is_shared || may_omit_partition || lost_bucket.is_some() { Self::Unsafe } else { Self::Safe }
     }
 }
 

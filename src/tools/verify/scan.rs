@@ -79,7 +79,7 @@ impl Layout {
 /// The result of checking a directory.
 #[derive(Default)]
 pub(super) struct VerifiedDirectory {
-    /// The problems that belong to neither `metadata` nor `partitions`.
+    /// The problems that belong to neither `metadata` nor `partitions`, including each partition that could not be read.
     pub(super) problems: Vec<Problem>,
     pub(super) metadata: Option<(VerifiedPartition, RecoveredMetadata)>,
     pub(super) partitions: Vec<VerifiedPartition>,
@@ -105,8 +105,11 @@ pub(crate) struct Scanner<'a> {
     pub(super) path: PathBuf,
     pub(super) layout: Layout,
     decode_records: bool,
+    /// The checkpoints of the directory that contains the partitions. A running log changes them, so they are read
+    /// again before a check is repeated.
     checkpoints: StoredCheckpoints,
-    /// The metadata that was last read from the directory, if it has any.
+    /// The metadata that was last read from the directory, if it has any. In a node of a cluster, it may be outdated.
+    /// The checks that need current metadata therefore take `standalone_metadata`, which is `None` for a node.
     image: MetadataImage,
 }
 
@@ -134,20 +137,17 @@ impl<'a> Scanner<'a> {
     pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
         // Only the partitions of a standalone log are compared with the metadata. A node's copy may be outdated.
-        let metadata = match &result.metadata {
+        let standalone_metadata = match &result.metadata {
             Some((_, metadata)) if self.layout == Layout::StandaloneLog => Some(metadata),
             _ => None,
         };
-        self.checkpoints = match self.log_directory() {
-            Some(root) => StoredCheckpoints::read(self.storage, root)?,
-            None => StoredCheckpoints::default(),
-        };
+        self.reload_checkpoints()?;
         result.problems.clone_from(&self.checkpoints.problems);
-        if let Some(problem) = self.check_meta_properties(metadata)? {
+        if let Some(problem) = self.check_meta_properties(standalone_metadata)? {
             result.problems.push(problem);
         }
-        result.partitions = self.check_partitions(metadata, &mut result.problems, on_progress)?;
-        if let Some(metadata) = metadata {
+        result.partitions = self.check_partitions(standalone_metadata, &mut result.problems, on_progress)?;
+        if let Some(metadata) = standalone_metadata {
             for partition in &mut result.partitions {
                 partition.tier.expected_id = metadata.current_tier(&partition.summary.partition.topic);
             }
@@ -155,14 +155,23 @@ impl<'a> Scanner<'a> {
         Ok(result)
     }
 
+    /// Reads `checkpoints` again, so that they are no older than the metadata that was just read.
+    fn reload_checkpoints(&mut self) -> Result<()> {
+        self.checkpoints = match self.log_directory() {
+            Some(root) => StoredCheckpoints::read(self.storage, root)?,
+            None => StoredCheckpoints::default(),
+        };
+        Ok(())
+    }
+
     /// Checks each partition. One that cannot be checked is added to `problems` instead of the result.
     fn check_partitions(
         &mut self,
-        metadata: Option<&RecoveredMetadata>,
+        standalone_metadata: Option<&RecoveredMetadata>,
         problems: &mut Vec<Problem>,
         on_progress: &mut dyn FnMut(Progress),
     ) -> Result<Vec<VerifiedPartition>> {
-        let sizes = self.list_partitions(metadata)?;
+        let sizes = self.list_partitions(standalone_metadata)?;
         let pending_replays = PendingReplays::default();
         let mut partitions = Vec::new();
         let mut progress = Progress::new(sizes.values().sum());
@@ -179,7 +188,7 @@ impl<'a> Scanner<'a> {
                 }
             };
             let path = self.partition_path(&name);
-            let topic_id = expected_topic_id(metadata, &name);
+            let topic_id = expected_topic_id(standalone_metadata, &name);
             let mut checked = match self.check_replayed(&pending_replays, &path) {
                 Ok(()) => self.check_partition(&path, &name, topic_id, &mut on_bytes),
                 Err(error) => Err(error),
@@ -188,7 +197,7 @@ impl<'a> Scanner<'a> {
             // as a wrong topic id, read the metadata again and repeat the check.
             if topic_id.is_some() && checked.as_ref().is_ok_and(has_directory_problem) {
                 let topic_id = self.reload_topic_id(&name)?;
-                self.checkpoints = StoredCheckpoints::read(self.storage, &self.path)?;
+                self.reload_checkpoints()?;
                 checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
             }
             match checked {
@@ -224,7 +233,10 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the partitions that exist or should exist, each with the total size of its segments in bytes.
-    fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<SortedMap<TopicPartition, u64>> {
+    fn list_partitions(
+        &self,
+        standalone_metadata: Option<&RecoveredMetadata>,
+    ) -> Result<SortedMap<TopicPartition, u64>> {
         let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
         let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
         let entries = list(self.storage, &self.path)?;
@@ -237,7 +249,8 @@ impl<'a> Scanner<'a> {
         // A partition with a checkpoint should exist, even if its directory is missing.
         if self.layout != Layout::WithoutMetadata {
             for name in self.checkpoints.partitions() {
-                let is_deleted = complete_image(metadata).is_some_and(|image| image.topic(&name.topic).is_none());
+                let is_deleted =
+                    complete_image(standalone_metadata).is_some_and(|image| image.topic(&name.topic).is_none());
                 if !is_deleted {
                     sizes.insert(name.clone(), 0);
                 }
@@ -257,7 +270,7 @@ impl<'a> Scanner<'a> {
             }
         }
         sizes.retain(|name, _| name.to_string() != METADATA_DIR);
-        self.omit_partitions_being_removed(&mut sizes, metadata)?;
+        self.omit_partitions_being_removed(&mut sizes, standalone_metadata)?;
         Ok(sizes)
     }
 
@@ -265,14 +278,14 @@ impl<'a> Scanner<'a> {
     fn omit_partitions_being_removed(
         &self,
         sizes: &mut SortedMap<TopicPartition, u64>,
-        metadata: Option<&RecoveredMetadata>,
+        standalone_metadata: Option<&RecoveredMetadata>,
     ) -> Result<()> {
         if self.layout == Layout::ClusterNode {
             let node = properties::read_if_intact(self.storage, &self.path.join(META_PROPERTIES_FILE))?;
             let node_id = node.map(|node| node.node_id);
             sizes.retain(|name, _| !self.is_removed_replica(name, node_id));
         }
-        if let Some(metadata) = metadata {
+        if let Some(metadata) = standalone_metadata {
             for (&id, deletion) in metadata.image.pending_deletions() {
                 sizes.retain(|name, _| !self.belongs_to_topic(name, &deletion.name, id));
             }
@@ -304,9 +317,9 @@ impl<'a> Scanner<'a> {
         is_unassigned && !self.checkpoints.partitions().any(|other| other == name)
     }
 
-    fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
+    fn check_meta_properties(&self, standalone_metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
         let path = self.path.join(META_PROPERTIES_FILE);
-        let expected = metadata.and_then(|metadata| metadata.image.cluster_id());
+        let expected = standalone_metadata.and_then(|metadata| metadata.image.cluster_id());
         let problem = |description: &str| Problem::new(ProblemKind::DerivedFile, &path, description);
         let Some(meta) = properties::read_if_intact(self.storage, &path)? else {
             let is_corrupt = file_exists(self.storage, &path)?;
@@ -328,12 +341,12 @@ impl<'a> Scanner<'a> {
         // which the repair saved first.
         let unfinished = Originals::find_unfinished(storage, &self.path)?;
         let root = unfinished.as_ref().unwrap_or(&self.path);
-        self.checkpoints = StoredCheckpoints::read(storage, root)?;
+        let mut checkpoints = StoredCheckpoints::read(storage, root)?;
         let path = &root.join(METADATA_DIR);
         let name = &TopicPartition::from_directory_name(METADATA_DIR)?;
         let verifier = PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_limit: None };
         let mut metadata = RecoveredMetadata::default();
-        let mut partition = self.check_repeatedly(&mut |checkpoints| {
+        let mut partition = check_repeatedly(storage, &mut checkpoints, &mut |checkpoints| {
             let mut partition = verifier.run(checkpoints, &mut |_| {})?;
             metadata = RecoveredMetadata::read(storage, &mut partition)?;
             Ok(partition)
@@ -358,40 +371,39 @@ impl<'a> Scanner<'a> {
     ) -> Result<VerifiedPartition> {
         let decode_limit = self.decode_records.then(|| decompression_limit(&self.image, &name.topic));
         let verifier = PartitionVerifier { storage: self.storage, path, name, topic_id, decode_limit };
-        self.check_repeatedly(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
+        check_repeatedly(self.storage, &mut self.checkpoints, &mut |checkpoints| verifier.run(checkpoints, on_bytes))
     }
+}
 
-    /// Returns whether the log, or else the partition at `path` itself, has a clean-shutdown file.
-    fn is_closed(&self, path: &Path) -> Result<bool> {
-        Ok(self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, path)?.is_clean)
-    }
-
-    /// Runs `check`. If it finds problems while the log may be running, repeats it and keeps only the problems that
-    /// recur.
-    fn check_repeatedly(
-        &mut self,
-        check: &mut dyn FnMut(&StoredCheckpoints) -> Result<VerifiedPartition>,
-    ) -> Result<VerifiedPartition> {
-        let mut result = check(&self.checkpoints)?;
-        for _ in 0..MAX_REPEATED_CHECKS {
-            if result.problems.is_empty() {
-                break;
-            }
-            self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
-            // If the log was closed both before and after the check, no file can have changed, so the check need not be
-            // repeated.
-            let was_closed_before = result.is_clean;
-            if was_closed_before && self.is_closed(&result.path)? {
-                break;
-            }
-            let earlier = result.problems;
-            result = check(&self.checkpoints)?;
-            result
-                .problems
-                .retain(|new| earlier.iter().any(|old| old.path == new.path && old.position == new.position));
+/// Runs `check` on a partition. If it finds problems while the log may be running, repeats it and keeps only the
+/// problems that recur. `checkpoints` are those of the partition's parent directory, and are read again after problems.
+fn check_repeatedly(
+    storage: &dyn Storage,
+    checkpoints: &mut StoredCheckpoints,
+    check: &mut dyn FnMut(&StoredCheckpoints) -> Result<VerifiedPartition>,
+) -> Result<VerifiedPartition> {
+    let mut result = check(checkpoints)?;
+    for _ in 0..MAX_REPEATED_CHECKS {
+        if result.problems.is_empty() {
+            break;
         }
-        Ok(result)
+        *checkpoints = StoredCheckpoints::read(storage, parent_of(&result.path).unwrap_or(&result.path))?;
+        // If the log was closed both before and after the check, no file can have changed, so the check need not be
+        // repeated.
+        let was_closed_before = result.is_clean;
+        if was_closed_before && is_closed(storage, checkpoints, &result.path)? {
+            break;
+        }
+        let earlier = result.problems;
+        result = check(checkpoints)?;
+        result.problems.retain(|new| earlier.iter().any(|old| old.path == new.path && old.position == new.position));
     }
+    Ok(result)
+}
+
+/// Returns whether the log, or else the partition at `path` itself, has a clean-shutdown file.
+fn is_closed(storage: &dyn Storage, log_checkpoints: &StoredCheckpoints, path: &Path) -> Result<bool> {
+    Ok(log_checkpoints.is_clean || StoredCheckpoints::read(storage, path)?.is_clean)
 }
 
 pub(super) fn decompression_limit(image: &MetadataImage, topic: &str) -> usize {
