@@ -116,7 +116,8 @@ fn init_producer_id(
     let bump_reason = match Requester::classify(transaction, expected) {
         Requester::New => BumpReason::Takeover,
         Requester::Owner(producer) => BumpReason::OwnerRequest(producer.epoch),
-        // The current epoch is never given to a producer, so the owner gets a new producer id below.
+        // The current epoch is never given to a producer, so the epochs are exhausted, and `next_producer_metadata`
+        // gives the owner a new producer id.
         Requester::MissedBump(producer) if metadata.is_epoch_reserved() => BumpReason::OwnerRequest(producer.epoch),
         Requester::MissedBump(_) => return Ok((Vec::new(), Reply::Identity(identity(metadata)))),
         Requester::Fenced(producer) => return Err(fenced_error(metadata, producer)),
@@ -343,32 +344,18 @@ fn handle_end_retry(
     outcome: TransactionResult,
 ) -> CommandResult {
     let metadata = &transaction.metadata;
-    let wants_commit = outcome == TransactionResult::Committed;
-    let was_aborted = matches!(
-        metadata.state,
-        TransactionState::Prepared(TransactionResult::Aborted) | TransactionState::Complete(TransactionResult::Aborted)
-    );
-    let timeout_error = timed_out_error(id, transaction, producer);
-    // Only a commit fails here. A request to abort a timed-out transaction is treated like a retried abort.
-    if wants_commit && let Some(error) = timeout_error {
+    if outcome == TransactionResult::Committed
+        && let Some(error) = failed_commit_error(id, transaction, producer)
+    {
         return Err(error);
     }
-    if wants_commit && was_aborted {
-        return Err(Error::TransactionAborted);
-    }
+    // The request repeats the decided result, or asks to abort a committed transaction. A request to abort a timed-out
+    // transaction counts as a repetition.
     match metadata.state {
         // The markers are still being written, so the producer must retry.
         TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
-        // The reply would normally carry the current epoch, but that is the maximum, which is never given to a
-        // producer. Return an error instead, so that the producer reinitializes.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
-            if let Some(error) = timeout_error {
-                Err(error)
-            } else if transaction.bump_reason == BumpReason::Unknown {
-                Err(Error::TransactionAborted)
-            } else {
-                Err(fenced_error(metadata, producer))
-            }
+            Err(reserved_epoch_error(id, transaction, producer))
         }
         TransactionState::Complete(decided) if decided == outcome => {
             Ok((Vec::new(), Reply::Identity(identity(metadata))))
@@ -376,6 +363,33 @@ fn handle_end_retry(
         _ => {
             Err(Error::InvalidTransactionState { reason: "the transaction has already ended with the opposite result" })
         }
+    }
+}
+
+/// Returns the error for a request to commit a transaction that was aborted, or `None` if it was committed.
+fn failed_commit_error(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Option<Error> {
+    if let Some(error) = timed_out_error(id, transaction, producer) {
+        return Some(error);
+    }
+    let was_aborted = matches!(
+        transaction.metadata.state,
+        TransactionState::Prepared(TransactionResult::Aborted) | TransactionState::Complete(TransactionResult::Aborted)
+    );
+    was_aborted.then_some(Error::TransactionAborted)
+}
+
+/// Returns the error for a request to end a transaction that has completed at the reserved epoch.
+///
+/// The reply would normally carry the current epoch, which is never given to a producer. The error makes the producer
+/// reinitialize instead. This happens only after an abort by the coordinator, because [`end_txn`] switches to a new
+/// producer id when the epochs are exhausted.
+fn reserved_epoch_error(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Error {
+    match timed_out_error(id, transaction, producer) {
+        Some(error) => error,
+        // The abort happened before this coordinator was loaded, so its reason is not known.
+        None if transaction.bump_reason == BumpReason::Unknown => Error::TransactionAborted,
+        // An `InitProducerId` request has caused the abort.
+        None => fenced_error(&transaction.metadata, producer),
     }
 }
 
@@ -729,6 +743,10 @@ pub(crate) fn validate_id(id: &str) -> Result<()> {
     }
 }
 
+/// Checks a timeout that an application or a Kafka client has configured, and returns it in milliseconds.
+///
+/// The handlers use [`max_timeout`] instead, which allows more with a lease. An embedded producer needs that when it
+/// raises its own timeout to a consumer's `max_poll_interval`.
 pub(crate) fn validate_timeout(timeout: Duration) -> Result<u32> {
     timeout_to_millis(timeout, MAX_TRANSACTION_TIMEOUT)
 }
