@@ -250,9 +250,9 @@ impl PendingReplays {
             return Ok(Vec::new());
         };
         let contents = JournalContents::read(storage, log_directory, &stamps)?;
-        // An incomplete journal has a missing file or unreadable blocks, and `check_exists` fails in the first case. The
-        // read-only log and the verifier call it themselves, and report the missing file with its own error. Unreadable
-        // blocks may hold entries of any stamp, so all stamps then count as pending.
+        // An incomplete journal has a missing file or unreadable blocks. In the first case `check_exists` fails, and
+        // the read-only log and the verifier call it themselves to report that. Unreadable blocks may hold entries of
+        // any stamp, so all stamps then count as pending.
         let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &stamps).is_ok();
         if is_unreadable {
             return Ok(stamps);

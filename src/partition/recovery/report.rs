@@ -143,7 +143,7 @@ pub struct CorruptRange {
 }
 
 impl CorruptRange {
-    /// Returns whether the log must have the records of this range. The reason why it need not depends on the partition:
+    /// Returns whether the log must have the records of this range. There are two cases in which it need not:
     ///
     /// - Outside a cluster, the records are deleted: they lie below the log start offset.
     /// - On a replica, the range is the lost end of the log, which may never have been committed.

@@ -500,7 +500,7 @@ impl<'a> RecoveringLog<'a> {
             let replayed = readers.iter().filter(|reader| reader.base_offset() < end);
             self.txn_checksums.record(self.dir, replayed);
         }
-        // The replay above serves to rebuild the indexes. The producer state comes from the newest snapshot in any case,
+        // The replay above only rebuilds the indexes. The producer state comes from the newest snapshot in any case,
         // which also knows the batches that compaction has since removed, or that have become corrupt.
         self.replay_producers(&readers, end, end)
     }
