@@ -254,7 +254,7 @@ impl PartitionReplication<'_> {
     }
 
     /// Returns a snapshot of the producers whose last batch is below `start`, for a replica that starts there. A
-    /// replica asks its peers for this after a repair, because it cannot replay the batches that it has deleted.
+    /// replica asks its peers for this after each start or repair, because it cannot replay its deleted batches.
     ///
     /// Unlike [`Self::snapshot_for_restart`], this uses only the producer state in memory, and does not block on the
     /// disk. It therefore omits a producer that has also written at or after `start`.
