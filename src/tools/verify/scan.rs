@@ -79,7 +79,7 @@ impl Layout {
 /// The result of checking a directory.
 #[derive(Default)]
 pub(super) struct VerifiedDirectory {
-    /// The problems that belong to neither `metadata` nor `partitions`, including each partition that could not be read.
+    /// The problems that belong to neither `metadata` nor `partitions`, including those of unreadable partitions.
     pub(super) problems: Vec<Problem>,
     pub(super) metadata: Option<(VerifiedPartition, RecoveredMetadata)>,
     pub(super) partitions: Vec<VerifiedPartition>,
