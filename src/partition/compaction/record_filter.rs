@@ -99,7 +99,6 @@ pub(super) struct TransactionTracker {
 }
 
 /// What this pass has done with the data batches of the transaction that a marker ends.
-#[derive(Default)]
 struct TransactionData {
     /// Whether the pass has read any of them. The marker must then outlive the pass.
     was_seen: bool,
@@ -120,7 +119,10 @@ impl TransactionTracker {
     }
 
     fn end_transaction(&mut self, marker: &BatchHeader) -> TransactionData {
-        let Some(producer) = marker.producer_id() else { return TransactionData::default() };
+        let Some(producer) = marker.producer_id() else {
+            // Such a marker ends no transaction that this pass knows, so the pass has removed none of its data.
+            return TransactionData { was_seen: false, is_retained: true };
+        };
         let was_seen = if marker.is_transactional() { self.producers_with_data.remove(&producer) } else { false };
         let is_retained = self.producers_with_retained_data.remove(&producer);
         TransactionData { was_seen, is_retained }
