@@ -90,7 +90,8 @@ impl Log {
     /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
     /// records. If the backup has a commit of offsets or of a transaction, it also has the records that were
-    /// acknowledged before that commit, in every topic.
+    /// acknowledged before that commit, in every topic. In a cluster that uses transactions, this last guarantee needs
+    /// the nodes' clocks to agree.
     ///
     /// If `directory` has an earlier backup, all of it is compared with the log. Only the differences are copied, and
     /// they take effect atomically.
