@@ -75,6 +75,8 @@ pub(crate) const DISK_FAULT_CYCLES: Count = Count::new(1, 1, 10);
 pub(crate) const STRESS_ROUNDS: Count = Count::new(500, 6_000, 20_000);
 /// Backups under load.
 pub(crate) const BACKUPS: Count = Count::new(1, 5, 100);
+/// Seeds of the backups of a cluster whose clocks differ.
+pub(crate) const SKEWED_BACKUP_SEEDS: Count = Count::new(1, 2, 20);
 /// Generated pipelines beside which a backup runs.
 pub(crate) const BACKUP_PIPELINE_SEEDS: Count = Count::new(6, 200, 5_000);
 /// Records in the stress test of a consumer group.

@@ -21,6 +21,8 @@ pub enum HookPoint {
     BeforeLink,
     /// Before a file is removed. The hook receives its current path.
     BeforeRemove,
+    /// Before a file is opened for reading.
+    BeforeOpen,
     /// Before a file is read.
     BeforeRead,
     /// Before a file is written.
@@ -127,11 +129,13 @@ impl Storage for HookedStorage {
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeOpen, path)?;
         self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.open_read_only(path)?))
     }
 
     fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.run_hook(HookPoint::BeforeOpen, path)?;
         self.run_hook(HookPoint::BeforeDescriptorUse, path)?;
         Ok(self.wrap_file(path, self.inner.open_uncached(path)?))
     }

@@ -20,15 +20,22 @@
 //! back to just before that commit. This can exclude the dependencies of further batches, so the search repeats until
 //! no end moves.
 //!
-//! The files do not show the last kind of dependency, but it needs no check. Suppose that the cut includes a commit,
-//! and that a record was acknowledged before that commit. Each pass reads the coordinators' partitions first, so the
-//! pass that copied the commit has copied the record too.
+//! The files do not show the last kind of dependency, but with one clock it needs no check. Suppose that the cut
+//! includes a commit, and that a record was acknowledged before that commit. Each pass reads the coordinators'
+//! partitions first, so the pass that copied the commit has copied the record too.
 //!
 //! The record has no dependencies of its own, but the cut could end its partition before an earlier batch there, such
 //! as a transaction marker. That happens if the marker depends on an excluded batch, which may in turn be excluded
 //! because of another. Each batch in this chain is older than the record, and thus older than the commit. The chain
 //! ends at a batch that pass 2 has missed. Only a coordinator's partition can have been read before the commit was
 //! written, so that batch is a coordinator's. The third kind of dependency then excludes the commit too.
+//!
+//! In a cluster, that last step fails if the coordinators' clocks differ. If the timestamps look wrong,
+//! [`may_lack_earlier_record`] therefore checks the cut without them. That check rejects many cuts that are in fact
+//! consistent, so it does not run otherwise. It covers only the records that are not part of a transaction.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -83,11 +90,14 @@ pub(super) struct Dependencies {
     deleted_commits: Vec<TopicPartition>,
     /// The time at which a coordinator wrote the batch. Other batches have timestamps that their producers chose.
     written_at: Option<Timestamp>,
+    /// The difference between the batch's last offset and its base offset.
+    last_offset_delta: u64,
 }
 
 impl Dependencies {
     pub(super) fn of_batch(topic: &str, header: &BatchHeader, bytes: &[u8]) -> Result<Self> {
-        let mut found = Self::default();
+        let offset_count = header.next_offset() - header.base_offset();
+        let mut found = Self { last_offset_delta: offset_count.saturating_sub(1), ..Self::default() };
         if header.is_transactional()
             && let Some(id) = header.producer_id()
             && let Some(epoch) = header.producer_epoch()
@@ -149,6 +159,13 @@ impl Dependencies {
         false
     }
 
+    /// Returns whether the batch commits a transaction, or commits offsets outside a transaction.
+    fn is_commit(&self) -> bool {
+        let commits_transaction = self.stages.iter().any(|(_, stage)| stage.phase == Phase::Decision);
+        let commits_offsets = self.stages.is_empty() && !self.commits.is_empty();
+        commits_transaction || commits_offsets
+    }
+
     /// Adds the stage of a record in `__transaction_state`.
     fn add_transaction_state(&mut self, metadata: &TransactionMetadata) {
         let id = metadata.producer_id;
@@ -174,11 +191,39 @@ impl Dependencies {
     }
 }
 
-/// How many clocks have supplied the timestamps of the coordinators' batches.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The clocks that have supplied the timestamps of the coordinators' batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clocks {
     One,
-    OnePerNode,
+    /// Each node has its own clock, and none of them is seen to be wrong.
+    Agreeing,
+    /// A coordinator's clock differs from the backup's.
+    Differing,
+}
+
+impl Clocks {
+    /// Judges the clocks of a cluster. `passes` is the period of the three passes, by the backup's own clock.
+    ///
+    /// A batch that pass 1 has missed was written during that period, or was then still being replicated.
+    pub(super) fn of_cluster(windows: &SortedMap<TopicPartition, Window>, passes: &RangeInclusive<Timestamp>) -> Self {
+        /// Allows for the replication of a batch, and for ordinary differences between clocks.
+        const MARGIN: Duration = Duration::from_secs(1);
+        let plausible = *passes.start() - MARGIN..=*passes.end() + MARGIN;
+        for window in windows.values() {
+            let recent = window.batches.iter().filter(|(start, _)| start.offset >= window.ends[FIRST_PASS].offset);
+            if recent.filter_map(|(_, batch)| batch.written_at).any(|time| !plausible.contains(&time)) {
+                return Self::Differing;
+            }
+        }
+        Self::Agreeing
+    }
+}
+
+/// The result of a search that has found a cut.
+pub(super) enum FoundCut {
+    Consistent(Cut),
+    /// The cut may have a commit without an earlier record. Only correct timestamps could tell.
+    Unproven(Cut),
 }
 
 /// What a search assumes about the batches that coordinators wrote in the same millisecond.
@@ -224,6 +269,13 @@ impl Window {
         // partition is read. The backup would otherwise have neither.
         if self.batches.is_empty() { self.ends[THIRD_PASS] } else { self.ends[SECOND_PASS] }
     }
+
+    /// Returns whether a batch without dependencies lies between the boundaries at `from` and `to`.
+    fn has_plain_records(&self, from: Offset, to: Offset) -> bool {
+        let between = self.batches.iter().filter(|(start, _)| (from..to).contains(&start.offset));
+        let offsets_with_dependencies: u64 = between.map(|(_, batch)| batch.last_offset_delta + 1).sum();
+        from.plus(offsets_with_dependencies) < to
+    }
 }
 
 /// The point at which each partition ends in the backup. It has the same keys as the windows that it was chosen from.
@@ -231,19 +283,74 @@ pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut that includes the first pass and every dependency of its batches, or `None` if there is no
 /// such cut.
-pub(super) fn find_cut(windows: &mut SortedMap<TopicPartition, Window>, clocks: Clocks) -> Option<Cut> {
+pub(super) fn find_cut(windows: &mut SortedMap<TopicPartition, Window>, clocks: Clocks) -> Option<FoundCut> {
     forget_commits_of_replaced_topics(windows);
-    let cut = search_strictest(windows);
-    if cut.is_some() || clocks == Clocks::One {
-        return cut;
-    }
-    // The clocks of two coordinators may differ by more than the passes have taken. Their timestamps can then rule out
-    // every cut, so search again without them. This search gives up the third kind of dependency. It therefore also
-    // no longer ensures the fourth if it ends a partition before a transactional batch that has records behind it.
+    let cut = match (search_strictest(windows), clocks) {
+        (Some(cut), Clocks::One | Clocks::Agreeing) => return Some(FoundCut::Consistent(cut)),
+        (Some(cut), Clocks::Differing) => cut,
+        (None, Clocks::One) => return None,
+        (None, Clocks::Agreeing | Clocks::Differing) => search_without_times(windows)?,
+    };
+    Some(if may_lack_earlier_record(windows, &cut) { FoundCut::Unproven(cut) } else { FoundCut::Consistent(cut) })
+}
+
+/// Searches without the third kind of dependency. The clocks of two coordinators may differ by more than the passes
+/// have taken, and their timestamps can then rule out every cut.
+fn search_without_times(windows: &mut SortedMap<TopicPartition, Window>) -> Option<Cut> {
     for (_, batch) in windows.values_mut().flat_map(|window| &mut window.batches) {
         batch.written_at = None;
     }
     search_strictest(windows)
+}
+
+/// Returns whether `cut` includes a commit, and excludes a non-transactional record that may have been acknowledged
+/// before that commit.
+fn may_lack_earlier_record(windows: &SortedMap<TopicPartition, Window>, cut: &Cut) -> bool {
+    for ((coordinator, window), end) in windows.iter().zip(cut.values()) {
+        // A commit of pass 1 follows only records of pass 1, which every cut includes. Of the other commits in this
+        // partition, the last one follows the most records.
+        let offsets = window.ends[FIRST_PASS].offset..end.offset;
+        let last_commit = window.batches.iter().rfind(|(at, batch)| offsets.contains(&at.offset) && batch.is_commit());
+        let Some((commit, _)) = last_commit else { continue };
+        let needed = latest_ends_before(windows, coordinator, *commit);
+        for (((name, other), included_end), needed_end) in windows.iter().zip(cut.values()).zip(needed.values()) {
+            if !is_internal(&name.topic) && other.has_plain_records(included_end.offset, needed_end.offset) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Returns ends that include every batch that was acknowledged before a commit of pass 2 was written. The commit starts
+/// at `commit` in the partition `coordinator`.
+fn latest_ends_before(
+    windows: &SortedMap<TopicPartition, Window>,
+    coordinator: &TopicPartition,
+    commit: Boundary,
+) -> Cut {
+    let mut ends: Cut = SortedMap::new();
+    for (name, window) in windows {
+        // Pass 2 has missed no earlier batch in the topics that it read after the coordinator's topic.
+        let may_be_read_earlier = name.topic == OFFSETS_TOPIC || name.topic == coordinator.topic;
+        let pass = if may_be_read_earlier { THIRD_PASS } else { SECOND_PASS };
+        ends.insert(name.clone(), window.ends[pass]);
+    }
+    ends.insert(coordinator.clone(), commit);
+    // No batch beyond these ends is earlier than the commit, so neither is a batch in a later stage of its producer.
+    loop {
+        let later_stages = first_excluded_stages(windows, &ends);
+        let mut lowered_ends = Vec::new();
+        for ((name, window), end) in windows.iter().zip(ends.values()) {
+            let mut included = window.batches.iter().take_while(|(start, _)| start.offset < end.offset);
+            let Some((new_end, _)) = included.find(|(_, batch)| batch.follows_any(&later_stages)) else { continue };
+            lowered_ends.push((name.clone(), *new_end));
+        }
+        if lowered_ends.is_empty() {
+            return ends;
+        }
+        ends.extend(lowered_ends);
+    }
 }
 
 /// Returns the new partitions to which `cut` would give the committed offsets of a deleted topic with the same name,
@@ -356,4 +463,94 @@ fn is_ahead_of_cut(
     let needs_records = end.offset < offset && offset <= source_end.offset;
     let needs_markers = end.last_stable < offset && offset <= source_end.last_stable;
     needs_records || (needs_markers && isolation_level == IsolationLevel::ReadCommitted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::state_machine::STATE_TOPIC;
+
+    const HOUR: i64 = 3_600_000;
+
+    fn boundary(offset: u64) -> Boundary {
+        Boundary { offset: Offset(offset), last_stable: Offset(offset), ..Boundary::default() }
+    }
+
+    /// Each batch has one offset. An offset that is not in `batches` has a record without a transaction.
+    fn window(ends: [u64; 3], batches: Vec<(u64, Dependencies)>) -> Window {
+        let batches = batches.into_iter().map(|(offset, batch)| (boundary(offset), batch)).collect();
+        Window { batches, ends: ends.map(boundary), is_new: false }
+    }
+
+    fn transactional(producer: i64, phase: Phase, time: Option<i64>) -> Dependencies {
+        let stages = vec![(ProducerId(producer), Stage { epoch: 1, phase })];
+        Dependencies { stages, written_at: time.map(Timestamp), ..Dependencies::default() }
+    }
+
+    fn offset_commit(time: i64) -> Dependencies {
+        let commits = vec![(TopicPartition::from(("input", 0)), Offset(1))];
+        Dependencies { commits, written_at: Some(Timestamp(time)), ..Dependencies::default() }
+    }
+
+    /// Pass 2 misses the decision of producer 1, but copies its marker at offset 0 of `output-0`. If `output_end` is 2,
+    /// a record follows the marker. Producer 2 then commits at another coordinator, and pass 2 copies that decision.
+    ///
+    /// The clock of the first coordinator is ahead by `skew`.
+    fn missed_decision(skew: i64, output_end: u64) -> SortedMap<TopicPartition, Window> {
+        let start = 10 * HOUR;
+        let missed = transactional(1, Phase::Decision, Some(start + 1 + skew));
+        let copied = transactional(2, Phase::Decision, Some(start + 2));
+        let marker = transactional(1, Phase::Markers, None);
+        let mut windows = SortedMap::new();
+        windows.insert(TopicPartition::from((OFFSETS_TOPIC, 0)), window([1, 1, 1], vec![(0, offset_commit(start))]));
+        windows.insert(TopicPartition::from((STATE_TOPIC, 0)), window([0, 0, 1], vec![(0, missed)]));
+        windows.insert(TopicPartition::from((STATE_TOPIC, 1)), window([0, 1, 1], vec![(0, copied)]));
+        windows.insert(TopicPartition::from(("output", 0)), window([0, output_end, output_end], vec![(0, marker)]));
+        windows
+    }
+
+    fn end(cut: &Cut, topic: &str, partition: u32) -> Option<Offset> {
+        cut.get(&TopicPartition::from((topic, partition))).map(|end| end.offset)
+    }
+
+    fn consistent_cut(mut windows: SortedMap<TopicPartition, Window>) -> Option<Cut> {
+        let clocks = Clocks::of_cluster(&windows, &(Timestamp(10 * HOUR)..=Timestamp(10 * HOUR + 10)));
+        match find_cut(&mut windows, clocks)? {
+            FoundCut::Consistent(cut) => Some(cut),
+            FoundCut::Unproven(_) => None,
+        }
+    }
+
+    #[test]
+    fn correct_clocks_exclude_the_commit_that_follows_an_excluded_record() {
+        let cut = consistent_cut(missed_decision(0, 2)).expect("there is a cut");
+        assert_eq!([end(&cut, "output", 0), end(&cut, STATE_TOPIC, 1)], [Some(Offset(0)); 2]);
+    }
+
+    #[test]
+    fn wrong_clock_does_not_pass_a_commit_without_its_earlier_record() {
+        // A slow clock rules out every cut, and a fast one reverses the order of the two decisions.
+        for skew in [-3 * HOUR, 3 * HOUR] {
+            assert!(consistent_cut(missed_decision(skew, 2)).is_none(), "skew {skew}");
+        }
+    }
+
+    #[test]
+    fn transactions_alone_have_a_cut_with_any_clock() {
+        for skew in [-3 * HOUR, 0, 3 * HOUR] {
+            assert!(consistent_cut(missed_decision(skew, 1)).is_some(), "skew {skew}");
+        }
+    }
+
+    #[test]
+    fn record_that_is_known_to_follow_all_commits_can_be_excluded() {
+        // Pass 2 reads the transactions after the offsets, so the missed decision follows this commit.
+        let mut windows = missed_decision(-3 * HOUR, 2);
+        let commits = vec![(0, offset_commit(10 * HOUR)), (1, offset_commit(10 * HOUR))];
+        windows.insert(TopicPartition::from((OFFSETS_TOPIC, 0)), window([1, 2, 2], commits));
+        windows.insert(TopicPartition::from((STATE_TOPIC, 1)), Window::default());
+        let cut = consistent_cut(windows).expect("there is a cut");
+        assert_eq!(end(&cut, OFFSETS_TOPIC, 0), Some(Offset(2)));
+        assert_eq!(end(&cut, "output", 0), Some(Offset(0)));
+    }
 }

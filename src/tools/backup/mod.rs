@@ -67,10 +67,12 @@ use crate::tools::metadata_files::files_for_image;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
-use cut::{Clocks, Cut, FIRST_PASS, SECOND_PASS, THIRD_PASS, Window, find_cut, partitions_with_stale_commits};
+use cut::{
+    Clocks, Cut, FIRST_PASS, FoundCut, SECOND_PASS, THIRD_PASS, Window, find_cut, partitions_with_stale_commits,
+};
 use history_check::{PreviousBackup, backup_point};
 use partition_copy::{PartitionAge, PartitionCopy};
-use source_node::SourceNode;
+use source_node::{SourceNode, UnprovenCut};
 use staging::Staging;
 
 pub(super) use gaps::Gaps;
@@ -91,7 +93,7 @@ impl Log {
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
     /// records. If the backup has a commit of offsets or of a transaction, it also has the records that were
     /// acknowledged before that commit, in every topic. In a cluster that uses transactions, this last guarantee needs
-    /// the nodes' clocks to agree.
+    /// [clocks that agree](crate::guide::backups#backups-in-a-cluster).
     ///
     /// If `directory` has an earlier backup, all of it is compared with the log. Only the differences are copied, and
     /// they take effect atomically.
@@ -177,7 +179,7 @@ pub(crate) fn backup(
     let previous = previous.map_or_default(PreviousBackup::new);
     let staging = Staging::new(&dir, options);
     let copies = SortedMap::new();
-    let mut backup = Backup { log, node, source_node, inherited_gaps, first_image, previous, staging, copies };
+    let mut backup = Backup { log, node, clock, source_node, inherited_gaps, first_image, previous, staging, copies };
     let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info!(target, "completed a backup of {} bytes", report.size_bytes),
@@ -291,6 +293,7 @@ struct PassSummary {
 struct Backup<'a> {
     log: &'a StoredLog,
     node: Option<&'a Node>,
+    clock: &'a dyn Clock,
     /// `None` for a standalone log.
     source_node: Option<SourceNode<'a>>,
     /// What the log lacks, if it is itself a backup.
@@ -431,13 +434,24 @@ impl Backup<'_> {
         for copy in self.copies.values_mut() {
             copy.window = Window::default();
         }
+        let started_at = self.clock.wall();
         self.run_pass(FIRST_PASS, &mut dependency_budget)?;
         let PassSummary { image, copies_with_old_records } = self.run_pass(SECOND_PASS, &mut dependency_budget)?;
         self.run_pass(THIRD_PASS, &mut dependency_budget)?;
 
         let mut windows = self.take_windows(&image);
-        let clocks = if self.source_node.is_some() { Clocks::OnePerNode } else { Clocks::One };
-        let Some(cut) = find_cut(&mut windows, clocks) else { return Ok(None) };
+        let passes = started_at..=self.clock.wall();
+        let clocks = if self.source_node.is_some() { Clocks::of_cluster(&windows, &passes) } else { Clocks::One };
+        let cut = match (find_cut(&mut windows, clocks), &mut self.source_node) {
+            (Some(FoundCut::Consistent(cut)), _) => cut,
+            (Some(FoundCut::Unproven(cut)), Some(source_node)) if clocks == Clocks::Differing => {
+                match source_node.handle_differing_clocks()? {
+                    UnprovenCut::Retry => return Ok(None),
+                    UnprovenCut::AcceptAsPartial => cut,
+                }
+            }
+            (Some(FoundCut::Unproven(_)) | None, _) => return Ok(None),
+        };
         let partitions_with_stale_commits = partitions_with_stale_commits(&windows, &cut);
         Ok(Some(Snapshot { cut, image_at_cut: image, copies_with_old_records, partitions_with_stale_commits }))
     }

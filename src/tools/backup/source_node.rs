@@ -40,6 +40,17 @@ const UNCONFIRMED: &str = "the node has not learned whether the last records of 
 const CUT_OFF: &str = "the node is not in contact with its cluster's controller";
 const CRASHED: &str = "the node has crashed";
 const CLOSED_EARLY: &str = "the node was closed while it was cut off from its cluster";
+const CLOCKS_DIFFER: &str = "the nodes' clocks differ, so it may have a commit without an earlier record (correct the \
+                             clocks, or back up while no transaction runs)";
+
+/// The number of cuts that differing clocks may leave unproven before the backup stops trying.
+const MAX_UNPROVEN_CUTS: u32 = 5;
+
+/// What a backup does with a cut that may have a commit without an earlier record.
+pub(super) enum UnprovenCut {
+    Retry,
+    AcceptAsPartial,
+}
 
 /// The node of a cluster that is being backed up, and what it was found to lack.
 pub(super) struct SourceNode<'a> {
@@ -51,8 +62,9 @@ pub(super) struct SourceNode<'a> {
     id: Option<NodeId>,
     /// Whether the backup may be partial. If not, any *gap*, a partition that may lack acknowledged records, fails it.
     allows_gaps: bool,
-    /// Whether the node's metadata may be outdated, so that no replica is known to be in sync.
-    may_be_outdated: bool,
+    /// Whether any partition may lack records, because the node's metadata may be outdated or the cut is unproven.
+    may_all_have_gaps: bool,
+    unproven_cuts: u32,
     missing: SortedSet<TopicPartition>,
     /// These replicas are not waited for again.
     out_of_sync: SortedSet<TopicPartition>,
@@ -73,7 +85,17 @@ impl<'a> SourceNode<'a> {
             properties::read_if_intact(&*log.source.storage, &path)?.map(|stored| stored.node_id)
         };
         let (missing, out_of_sync) = Default::default();
-        let mut source = Self { log, node, clock, id, allows_gaps, may_be_outdated: false, missing, out_of_sync };
+        let mut source = Self {
+            log,
+            node,
+            clock,
+            id,
+            allows_gaps,
+            may_all_have_gaps: false,
+            unproven_cuts: 0,
+            missing,
+            out_of_sync,
+        };
         // A node in another process takes seconds to respond, so it is asked only after the passes.
         let runs_in_other_process = node.is_none() && source.is_running()?;
         if !runs_in_other_process {
@@ -132,7 +154,7 @@ impl<'a> SourceNode<'a> {
         self.wait_until_in_sync()?;
         let image = current_image(self.log, self.node)?;
         self.check_replicas(&image)?;
-        if self.may_be_outdated {
+        if self.may_all_have_gaps {
             // The backup lists every partition as a gap already, so repeating the passes would gain nothing.
             return Ok(true);
         }
@@ -147,6 +169,18 @@ impl<'a> SourceNode<'a> {
         Ok(true)
     }
 
+    /// Handles a cut that is unproven because the nodes' clocks differ. Another attempt can be luckier, but under a
+    /// steady load none is. After a few attempts, this therefore fails unless the backup may be partial.
+    pub(super) fn handle_differing_clocks(&mut self) -> Result<UnprovenCut> {
+        self.unproven_cuts += 1;
+        if self.unproven_cuts < MAX_UNPROVEN_CUTS {
+            return Ok(UnprovenCut::Retry);
+        }
+        self.check_gaps_allowed(None, CLOCKS_DIFFER)?;
+        self.may_all_have_gaps = true;
+        Ok(UnprovenCut::AcceptAsPartial)
+    }
+
     /// Records that the node has no files of a partition.
     pub(super) fn note_missing(&mut self, name: TopicPartition) -> Result<()> {
         self.check_gaps_allowed(Some(&name), NO_REPLICA)?;
@@ -157,7 +191,7 @@ impl<'a> SourceNode<'a> {
     /// Adds the partitions of `image` that have gaps to `gaps`. `is_copied` tells whether the backup has a partition.
     pub(super) fn add_gaps(&self, image: &MetadataImage, is_copied: impl Fn(&TopicPartition) -> bool, gaps: &mut Gaps) {
         for (_, name) in all_partitions(image) {
-            if self.is_known_gap(&name) || self.may_be_outdated {
+            if self.is_known_gap(&name) || self.may_all_have_gaps {
                 let list = if is_copied(&name) { &mut gaps.out_of_sync } else { &mut gaps.missing };
                 list.insert(name);
             }
@@ -210,7 +244,7 @@ impl<'a> SourceNode<'a> {
 
     /// Waits until the node has the metadata that was committed before the call, or records that it may not have.
     fn update_metadata(&mut self) -> Result<()> {
-        if self.may_be_outdated {
+        if self.may_all_have_gaps {
             return Ok(());
         }
         let problem = match self.node {
@@ -223,7 +257,7 @@ impl<'a> SourceNode<'a> {
         };
         if let Some(reason) = problem {
             self.check_gaps_allowed(None, reason)?;
-            self.may_be_outdated = true;
+            self.may_all_have_gaps = true;
         }
         Ok(())
     }
