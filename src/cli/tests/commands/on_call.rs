@@ -132,10 +132,12 @@ fn five_jobs_need_only_the_command() {
     });
 
     skip_stuck_order(&service);
-    replay_from_a_time(&service);
+    send_dead_letter_back(&service);
     service.ask(2, "configure", "orders --retention 30d --write");
     assert_eq!(service.ask(0, "topics", "")[1]["retention_ms"], 30 * 86_400_000_u64);
-    send_dead_letter_back(&service);
+    // This job comes last, because each member starts its replay at its own next heartbeat, and so would repeat the
+    // orders of a later job.
+    replay_from_a_time(&service);
 
     is_stopped.store(true, Ordering::Relaxed);
     let placed = BTreeSet::from_iter(load.join().unwrap());
@@ -188,5 +190,6 @@ fn send_dead_letter_back(service: &Service) {
     let letter = service.ask(0, "consume", &format!("dead-letters:0@{} -n 1", letter["offset"])).remove(0);
     let produce = format!("produce --server {} orders --json-input --by-key", service.nodes[2].address);
     service.workspace.run_with_input(&produce, format!("{letter}\n").as_bytes()).success();
-    wait_until("the order that was sent back", || service.stored("cake") == ["customer9 cake 1"]);
+    wait_until("the order that was sent back", || !service.stored("cake").is_empty());
+    assert_eq!(service.stored("cake"), ["customer9 cake 1"]);
 }
