@@ -4,8 +4,12 @@
 //!
 //! If the wall clock jumps ahead by more than 10 seconds relative to the monotonic clock, nothing is deleted or expired
 //! because of the jump until the jump has lasted for an hour. The jump is then *confirmed*, and the new time is
-//! trusted. The time in which a log was closed counts as such a jump. In a cluster, the nodes follow the median of
-//! their clocks.
+//! trusted. In a cluster, the nodes follow the median of their clocks.
+//!
+//! The time in which a log was closed counts as such a jump, because no monotonic clock has measured it. Suppose that a
+//! topic retains records for one day, and that the log is closed for three days just after an append. For the first
+//! hour after the log is opened again, the record counts as less than a day old, and is kept. The jump is then
+//! confirmed, and the record expires.
 
 mod jumps;
 
@@ -128,8 +132,9 @@ pub trait Clock: Send + Sync + fmt::Debug {
 
     /// Returns the [`ManualClock`] whose monotonic time this clock returns, if any. The default is `None`.
     ///
-    /// A clock that wraps a manual one must override this, so that a blocked call can advance it. Otherwise, the call
-    /// waits until another thread does.
+    /// In a log without background threads, a blocked call such as `poll` advances the manual clock itself, and finds
+    /// that clock with this method. A clock that wraps a manual one must therefore override this method. Otherwise, the
+    /// call does not time out until another thread advances the manual clock.
     fn as_manual(&self) -> Option<&ManualClock> {
         None
     }
@@ -195,9 +200,13 @@ impl From<Timestamp> for SystemTime {
 /// it. Without background threads, **a blocked call advances the clock itself**, and ticks the other nodes of a cluster
 /// that share it. An idle `poll` with a timeout of one second thus returns one second later on this clock.
 ///
-/// The call leaves the test's other threads time to act. It advances the clock no faster than real time for two
-/// seconds, and only then skips ahead to its timeout. If another thread was the last to advance the clock, or created
-/// it, the call first waits a second for that thread. `testkit::TestCluster` has none of these delays.
+/// Another thread of the test may be about to wake the blocked call or to advance the clock, so the call is delayed in
+/// two ways. `testkit::TestCluster` has neither delay.
+///
+/// - For its first two seconds, the call advances the clock no faster than real time. Only then does it skip ahead to
+///   its timeout. An idle `poll` with a timeout of one minute thus takes about two seconds of real time.
+/// - If another thread was the last to advance the clock, the call leaves the clock alone for one second of real time.
+///   Creating the clock counts as advancing it.
 ///
 /// ```
 /// use std::time::Duration;
@@ -244,8 +253,12 @@ impl ManualClock {
 
     /// Advances both clocks by `duration`.
     ///
-    /// A log takes a large step for a pause of its process, and does not count that pause against others. To make the
-    /// session of a group's member time out, advance by at most one second at a time, and tick the log after each step.
+    /// The wall clock moves by whole milliseconds only, and the remainder is dropped. Two steps of 1.5 ms advance the
+    /// monotonic clock by 3 ms, but the wall clock by 2 ms.
+    ///
+    /// After a large step, a log assumes that its process was paused, and could not receive heartbeats. A step of one
+    /// minute therefore counts as only one second towards the session timeout of a group's member. To make the session
+    /// time out, advance by at most one second at a time, and tick the log after each step.
     pub fn advance(&self, duration: Duration) {
         let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);

@@ -13,16 +13,20 @@ use crate::types::Offset;
 
 /// A smaller backlog may wait for any time.
 const MAX_WAITING_REQUESTS: usize = 10_000;
-/// The time for which a larger backlog may wait without a commit. It outlasts a failover of a follower.
+/// The time for which a larger backlog may wait without a commit.
+///
+/// If a follower stops answering, nothing is committed until it has been removed from the ISR. That takes a little
+/// longer than the session timeout, and must not unload the shard.
 const MAX_STALL: Duration = Duration::from_secs(30);
 const _: () = assert!(
     MAX_STALL.as_millis() > 2 * ClusterConfig::DEFAULT_SESSION_TIMEOUT.as_millis(),
-    "the removal of a silent follower can take longer than a session"
+    "removing a silent follower from the ISR can take longer than the session timeout"
 );
 
 #[derive(Debug, Default)]
 pub(super) struct BacklogWatch {
-    /// While the backlog is large: the end of the committed events, and the time when it was first seen.
+    /// The end offset of the committed events, and the time since which the backlog has been large and that offset has
+    /// not changed. `None` while the backlog is small.
     last_progress: Option<(Offset, MonotonicTime)>,
     /// The time for which the backlog had been large without a commit, at the latest observation.
     stall: Duration,
@@ -35,9 +39,13 @@ impl BacklogWatch {
             return;
         }
         let now = clock.monotonic();
-        self.last_progress.take_if(|(end, _)| *end != committed_end);
-        let (_, since) = *self.last_progress.get_or_insert((committed_end, now));
-        self.stall = now.since(since);
+        let stalled_since = match self.last_progress {
+            Some((previous_end, since)) if previous_end == committed_end => since,
+            // Either the backlog has just become large, or there has been a commit.
+            _ => now,
+        };
+        self.last_progress = Some((committed_end, stalled_since));
+        self.stall = now.since(stalled_since);
     }
 
     pub(super) fn is_stuck(&self) -> bool {

@@ -91,6 +91,14 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.scheduler.executor().spawn(start).detach();
     }
 
+    // The contexts are *initialized* once, after the state topic exists. That loads no shard. The next seven methods
+    // differ in what they do until then:
+    //
+    // - `contexts_if_initialized` and `context_for` change nothing, and find no context.
+    // - `contexts_if_topic_exists`, `local_context` and `context_at` initialize the contexts if this node knows the
+    //   state topic. They never create the topic.
+    // - `ensure_contexts` and `ensure_context_for` also create the topic if necessary, and block until it exists.
+
     /// Returns the contexts, or an empty slice if they have not been initialized. Does not initialize them, even if the
     /// state topic exists.
     pub(crate) fn contexts_if_initialized(&self) -> &[Mutex<K>] {
@@ -100,13 +108,27 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
     }
 
-    /// Returns the context that owns `key`, or `None` if the contexts have not been initialized.
+    /// Returns the context that owns `key`, or `None` if the contexts have not been initialized. Does not initialize
+    /// them.
     pub(crate) fn context_for(&self, key: &str) -> Option<&Mutex<K>> {
         let contexts = self.contexts_if_initialized();
         contexts.get(shard_index(key, contexts.len()) as usize)
     }
 
-    /// Returns the context that owns `key`, or a retriable error if this node does not know the state topic yet.
+    /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
+    /// works during shutdown.
+    pub(crate) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
+        let contexts = self.contexts_if_initialized();
+        if contexts.is_empty()
+            && let Some(topic) = self.topics.snapshot().get(K::TOPIC)
+        {
+            return self.get_or_init(topic);
+        }
+        contexts
+    }
+
+    /// Returns the context that owns `key`, initializing the contexts on first use. Returns a retriable error if this
+    /// node does not know the state topic yet.
     pub(crate) fn local_context(&self, key: &str) -> Result<&Mutex<K>> {
         let contexts = self.contexts_if_topic_exists();
         // Without the topic, use its future partition count, so that the error names the right partition.
@@ -114,9 +136,27 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.context_at(shard_index(key, count))
     }
 
-    /// Like [`Self::local_context`], for a partition of the state topic.
+    /// Like [`Self::local_context`], for a partition of the state topic. Also fails if there is no such partition.
     pub(crate) fn context_at(&self, index: u32) -> Result<&Mutex<K>> {
         self.contexts_if_topic_exists().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
+    }
+
+    /// Returns the contexts, creating the state topic and initializing them if necessary. Fails if the log is no longer
+    /// open, or if the topic cannot be created.
+    pub(crate) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
+        self.env.check_open()?;
+        let contexts = self.contexts_if_initialized();
+        if !contexts.is_empty() {
+            return Ok(contexts);
+        }
+        let topic = self.ensure_state_topic()?;
+        Ok(self.get_or_init(&topic))
+    }
+
+    /// Like [`Self::ensure_contexts`], but returns the context that owns `key`.
+    pub(crate) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
+        self.ensure_contexts()?;
+        self.context_for(key).ok_or(Error::Internal { reason: "the coordinator has not started" })
     }
 
     /// Returns the coordinator's state topic, creating it if necessary.
@@ -171,8 +211,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             };
             let delay = backoff.after_failure(self.env.event_fields(), "a request to a coordinator", &error);
             // Suppose that the first attempt appends its records and then loses a replica, and that the second is
-            // rejected before it appends. The second error says that nothing was written, but the first attempt's
-            // records may still be committed. The caller must therefore get the first error.
+            // rejected before it appends, because the ISR is too small. The second error says that nothing was written,
+            // but the first attempt's records may still be committed. The first error therefore replaces the second.
+            // Only an error about the ISR is replaced in this way. Any other error was returned above.
             if let Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) = previous_error {
                 error = earlier;
             }
@@ -185,17 +226,6 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
     }
 
-    /// Returns the coordinator's contexts, creating the state topic if necessary.
-    pub(crate) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
-        self.env.check_open()?;
-        let contexts = self.contexts_if_initialized();
-        if !contexts.is_empty() {
-            return Ok(contexts);
-        }
-        let topic = self.ensure_state_topic()?;
-        Ok(self.get_or_init(&topic))
-    }
-
     pub(crate) fn executor(&self) -> &Arc<crate::runtime::executor::Executor> {
         self.scheduler.executor()
     }
@@ -204,25 +234,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         &self.topics
     }
 
-    /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
-    /// works during shutdown.
-    pub(crate) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
-        let contexts = self.contexts_if_initialized();
-        if contexts.is_empty()
-            && let Some(topic) = self.topics.snapshot().get(K::TOPIC)
-        {
-            return self.get_or_init(topic);
-        }
-        contexts
-    }
-
-    /// Returns the context that owns `key`, creating the state topic if necessary.
-    pub(crate) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
-        self.ensure_contexts()?;
-        self.context_for(key).ok_or(Error::Internal { reason: "the coordinator has not started" })
-    }
-
-    /// Waits for the reply to a request that was submitted to `context`. A standalone log syncs on the calling thread.
+    /// Waits for the reply to a request that was submitted to `context`, and returns it. A standalone log first syncs
+    /// on the calling thread, as in [`Self::drive_and_schedule`].
     pub(crate) async fn complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) -> T {
         if self.env.cluster().is_none() {
             self.syncer(context).drive_until_complete(completion);
@@ -251,8 +264,12 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         Ok(())
     }
 
-    /// Returns the latest time at which this node is known to have led the shard's partition. Fails unless the shard
-    /// has stayed loaded since its driver returned `load_count`, which is `None` if the shard was not loaded then.
+    /// Unloads the shard if it has become unavailable (see [`ShardDriver::unload_if_unavailable`]), and then returns:
+    ///
+    /// - `Ok(Some(time))`: the latest time at which this node is known to have led the shard's partition.
+    /// - `Ok(None)`: the shard is still loaded, but there is no such time.
+    /// - An error if the shard has not stayed loaded since its driver returned `load_count`. A `load_count` of `None`
+    ///   means that the shard was not loaded then, and always gives an error.
     fn last_confirmation(&self, context: &Mutex<K>, load_count: Option<u64>) -> Result<Option<MonotonicTime>> {
         let mut context = context.lock();
         let driver = &mut context.inner_mut().driver;
@@ -280,6 +297,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// In a standalone log, syncs the shard's writes on this thread until `completion` has a value. Then schedules the
     /// context's remaining work.
+    ///
+    /// Unlike [`Self::complete`], this leaves the reply in `completion`, and does not wait for it in a cluster.
     pub(crate) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
         self.syncer(context).drive_until_complete(completion);
         self.schedule_context(context);
@@ -332,6 +351,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         let new_context = |index| {
             let source = match topic.replica(index) {
                 Ok(replica) if replica.is_standalone() => ShardSource::Standalone(Arc::clone(replica)),
+                // In a cluster, every partition gets a context, whether or not this node has a replica of it.
                 _ => ShardSource::cluster((K::TOPIC, index).into()),
             };
             let env = Arc::clone(&self.env);

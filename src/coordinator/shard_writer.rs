@@ -28,7 +28,8 @@ pub(super) trait ShardWriter: Send {
     /// Arranges the sync of a batch that was appended.
     fn request_sync(&self, replica: &Replica);
 
-    /// Returns the turns in which callers sync the writes, or `None` if callers never sync.
+    /// Returns the [`SyncTurns`], which decides which of the callers that wait for replies runs the next sync. Returns
+    /// `None` in a cluster, where callers never sync.
     fn sync_turns(&mut self, progress: WriteProgress) -> Option<SyncTurns<'_>>;
 }
 
@@ -36,6 +37,7 @@ pub(super) trait ShardWriter: Send {
 pub(super) fn writer_for(replica: &Replica) -> Box<dyn ShardWriter> {
     match replica.write_queue() {
         Some(queue) => Box::new(ClusterWriter { running: None, queue: Arc::clone(queue) }),
+        // Only the replicas of a cluster have a write queue.
         None => Box::new(StandaloneWriter::default()),
     }
 }
@@ -64,6 +66,8 @@ impl ShardWriter for StandaloneWriter {
         None
     }
 
+    /// Does nothing, because a caller that waits for its reply syncs the batch itself. If no caller waits, the
+    /// partition's periodic flush syncs it.
     fn request_sync(&self, _replica: &Replica) {}
 
     fn sync_turns(&mut self, progress: WriteProgress) -> Option<SyncTurns<'_>> {
@@ -79,7 +83,10 @@ struct ClusterWriter {
 
 /// An append on a partition worker. `Replica::changed` fires once it has an outcome.
 struct RunningAppend {
+    /// Kept only because dropping the handle would cancel an append that has not started yet.
     _job: Job<()>,
+    /// The job stores its outcome here instead of returning it, so that the outcome is available before the job fires
+    /// `Replica::changed`.
     outcome: Arc<Completion<AppendOutcome>>,
 }
 

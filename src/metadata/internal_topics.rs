@@ -23,6 +23,8 @@ const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 const DELETE_RETENTION: Duration = Duration::from_hours(24);
 
 /// Returns the configuration of the internal topic `name`. The caller sets the partition count.
+///
+/// The durability is the default, [`Durability::Sync`], unless the application has chosen one in `cluster`.
 pub(crate) fn internal_topic_config(name: &str, cluster: Option<&ClusterConfig>) -> TopicConfig {
     let config = TopicConfig::new()
         .cleanup_policy(CleanupPolicy::Compact)
@@ -36,7 +38,10 @@ pub(crate) fn internal_topic_config(name: &str, cluster: Option<&ClusterConfig>)
     }
 }
 
-/// Fails if `cluster` asks for syncs, but the internal topic `name` was created without them.
+/// Fails if `cluster` explicitly asks for syncs, but the internal topic `name` was created without them.
+///
+/// An `internal_topic_durability` of `None` also gives a new topic syncs, but demands nothing of an existing one. That
+/// topic may have been created when the default was [`Durability::Auto`], or its durability may have changed since.
 pub(crate) fn check_durability(name: &str, config: &TopicConfig, cluster: &ClusterConfig) -> Result<()> {
     if cluster.internal_topic_durability != Some(Durability::Sync) || config.get_durability() == Durability::Sync {
         return Ok(());

@@ -17,8 +17,10 @@ use crate::types::{
     Fault, IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TierId, Timestamp, TopicId,
 };
 
-/// The default value of a field. Unlike `Default`, this trait is implemented for all id types, and it provides a
-/// constant, so no function is compiled for each type.
+/// The default value of a field.
+///
+/// `Default` would not do, because some id types do not implement it. A constant also gives the compiler less code to
+/// generate than a call to a `default` function for each of the many field types.
 pub(crate) trait Initial {
     const INITIAL: Self;
 }
@@ -126,6 +128,8 @@ macro_rules! scalars {
                 let $value = *self;
                 let $number: $wire = $encode;
                 encoder.put(&$number.to_be_bytes());
+                // If the value goes into a stored record, note whether decoding would return a different value, as it
+                // would for a number that was clamped to fit. Requests and responses skip this check.
                 if encoder.is_stored() {
                     let decoded: Option<Self> = $decode;
                     encoder.is_lossy |= decoded != Some(*self);
@@ -219,6 +223,8 @@ scalars! {
         encode: |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
         decode: |v| Some(Self::from_millis(v.try_into().unwrap_or(0))),
     }
+    // The fault of an object in the bucket is encoded as its offset. A fault of the manifest has no offset, and −1
+    // already means `None`, so `i64::MAX` stands for it.
     Fault as i64 {
         default: Self::Manifest, null_byte: 0xff,
         encode: |v| match v { Self::Object(offset) => offset.to_i64(), Self::Manifest => i64::MAX },
@@ -252,7 +258,8 @@ impl Initial for u32 {
     const INITIAL: Self = 0;
 }
 
-/// An `int32` that is never negative in records and between nodes.
+/// An `int32` that only a Kafka client may send as a negative number. Decoding rejects a negative number from anywhere
+/// else, such as another node or a stored record of a coordinator.
 ///
 /// A negative number from a Kafka client wraps to one above `i32::MAX`, and wraps back in the response. A negative
 /// partition index is therefore an unknown partition, as in Kafka. For example, partition −1 is looked up as
@@ -440,6 +447,7 @@ impl<T: Nullable> Field for Option<T> {
         if self.is_some() && matches!(T::NULL, Null::PrefixByte) {
             encoder.put(&[1]);
         }
+        // The rest is the same as in a tagged field: the value, or the encoding of `None`.
         self.write_tagged(encoder);
     }
 

@@ -29,8 +29,9 @@ use crate::util::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 const CHUNK_BYTES: u64 = 1 << 20;
 /// Writeback stops at a multiple of this size, so that the end of the file stays dirty in the page cache.
 ///
-/// The page cache holds a file in units, which small appends grow to at most this size. If the last unit were written
-/// back, it would be clean and could be evicted. The next append would then have to read it again.
+/// Linux's page cache holds a file in *folios*, which are runs of pages that it treats as one. With small appends, a
+/// folio has at most this size. If the last folio were written back, it would be clean and could be evicted. The next
+/// append would then have to read it again.
 const WRITEBACK_BYTES: u64 = 256 << 10;
 
 /// A `.log` file and the size up to which it can be read.
@@ -145,7 +146,7 @@ impl LogFile {
         scan
     }
 
-    /// Scans from byte `start` for the first header that satisfies `predicate`.
+    /// Scans from byte `start` for the first header that satisfies `predicate`. Stops at an invalid header.
     pub(super) fn find_header(
         &self,
         start: u64,
@@ -166,11 +167,14 @@ impl LogFile {
         if scan.is_at_end() { Ok(HeaderSearch::NotFound) } else { Ok(HeaderSearch::InvalidHeader) }
     }
 
-    /// Returns the offset after the last batch that is within the first `size` bytes, scanning from byte `start`.
+    /// Returns the offset after the last batch that is within the first `size` bytes, scanning from byte `start`. Skips
+    /// invalid headers. Returns the segment's base offset if the scan finds no valid header.
     pub(super) fn end_offset_at(&self, start: u64, size: u64, validator: &BatchValidator<'_>) -> Result<Offset> {
         let mut scan = self.scan(start..size, validator);
         let mut end_offset = self.base_offset;
         while !scan.is_at_end() {
+            // A scan that continues after corruption must look ahead. It could otherwise accept a header with a corrupt
+            // length or offset, and then reject the valid batches that follow.
             if let Some(header) = scan.peek_header_with_lookahead().map_err(|e| self.read_error(e))? {
                 end_offset = header.next_offset();
                 scan.advance(&header);
@@ -192,7 +196,9 @@ impl LogFile {
         let mut scan = self.scan(start..size, validator);
         let mut end_offset = Some(self.base_offset);
         while !scan.is_at_end() {
-            if let Ok(header) = scan.verify().map_err(|e| self.read_error(e))? {
+            // `?` returns a failed read. The remaining error means that the batch is corrupt.
+            let verified = scan.verify().map_err(|e| self.read_error(e))?;
+            if let Ok(header) = verified {
                 end_offset = Some(header.next_offset());
                 scan.advance(&header);
             } else {
@@ -203,7 +209,8 @@ impl LogFile {
         Ok(end_offset)
     }
 
-    /// Returns the largest timestamp in the batches from byte `start` onwards. Invalid headers are skipped.
+    /// Returns the largest timestamp in the batches from byte `start` onwards. Skips invalid headers in the same
+    /// way as [`Self::end_offset_at`].
     pub(super) fn largest_timestamp_from(&self, start: u64) -> Result<Option<Timestamp>> {
         let mut scan = self.scan(start..self.size(), &BatchValidator::new(self.base_offset));
         let mut largest = None;
@@ -218,7 +225,8 @@ impl LogFile {
         Ok(largest)
     }
 
-    /// Returns the max timestamp of the first batch.
+    /// Returns the max timestamp of the first batch. Returns `None` if the file is empty, if the first header is
+    /// invalid, or if that batch has no timestamp.
     pub(super) fn first_timestamp(&self) -> Result<Option<Timestamp>> {
         let validator = BatchValidator::new(self.base_offset);
         let mut cursor = BatchCursor::new(self.file(), self.size(), 0);
@@ -227,6 +235,8 @@ impl LogFile {
     }
 
     /// Copies what `read` returns for a byte range of the `.log` to a new file, and syncs it.
+    ///
+    /// The caller's `read` decides what happens at an unreadable block: it can fail, or return zeros in its place.
     pub(super) fn copy_range(
         &self,
         range: Range<u64>,

@@ -42,7 +42,8 @@ pub(super) fn remove(volume: &mut impl Volume, path: &Path) -> io::Result<()> {
             let _ = volume.remove_when_closed(&pending_removal);
             Ok(())
         }
-        // Freeing space must not need any, so the name stays in use while the file is open.
+        // A rename can need disk space, but removing a file must work on a full disk. Delete the file under its own
+        // name instead. That name then stays in use until the file is closed.
         Err(error) if is_out_of_space(&error) => volume.remove_when_closed(path),
         Err(error) => Err(error),
     }

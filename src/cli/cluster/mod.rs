@@ -1,4 +1,5 @@
-//! `taffrail cluster`: inspects and changes a running cluster, through the client address of any node.
+//! `taffrail cluster`: inspects and changes a running cluster, through the client address of any node. Only `convert`
+//! works on a directory instead.
 
 mod attach;
 pub(crate) mod connection;
@@ -22,10 +23,13 @@ use crate::output::Output;
 
 const DEFAULT_SERVER: &str = "127.0.0.1:9092";
 
-/// Inspect and change a running cluster
+/// Inspect and change a cluster
 ///
-/// Connects to any node, at the address that Kafka clients use. A change only shows its plan unless you pass --write.
-/// status, verify, attach and acknowledge-corruption also work on a standalone server.
+/// Connects to any running node, at the address that Kafka clients use. status, verify, attach and
+/// acknowledge-corruption also work on a standalone server. convert needs no server, and works on a closed log.
+///
+/// A change only shows its plan unless you pass --write. The exception is verify, which acts at once on the corruption
+/// that it finds.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     #[command(subcommand)]

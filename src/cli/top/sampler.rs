@@ -96,6 +96,8 @@ impl<'a> Sampler<'a> {
             let status = status?;
             if let Some(before) = previous_partitions.get(&index) {
                 new_records += status.log_end_offset.0.saturating_sub(before.log_end_offset.0);
+                // Offsets are the same on all replicas, but each replica counts bytes from the time when it was opened.
+                // After a change of the leader, the two totals may come from different replicas.
                 if status.leader_epoch == before.leader_epoch {
                     new_bytes += status.appended_bytes.saturating_sub(before.appended_bytes);
                 }

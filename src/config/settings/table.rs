@@ -19,9 +19,17 @@
 //! | `format`, `parse` | Convert its field to text and back |
 //! | `unset` | The value that is shown if `format` returns none |
 //! | `closest` | Replaces a value that only Kafka allows with the most similar valid one |
-//! | `support` | Who may choose a value other than the default, and the advice for anyone else |
+//! | `support` | Who may choose a value other than the default |
 //! | `client_range` | The values that a Kafka client may choose |
 //! | `safe_for_internal_topics` | A Kafka client may also change it for an internal topic |
+//!
+//! The text in `support` is advice for those who may *not* choose a value. With `KafkaClients("use segment.bytes")`, a
+//! Kafka client may choose one, and `TopicConfig::set` fails with that advice.
+//!
+//! A row without `parse` has no field. If a Kafka client may set it, the value is stored, but has no effect.
+//!
+//! A row that only Kafka clients may set has no `format`, even if it has a field, as `segment.jitter.ms` does. That
+//! keeps it out of `TopicConfig::settings`, which lists values in the form that `TopicConfig::set` accepts.
 
 use std::time::Duration;
 
@@ -248,7 +256,8 @@ pub(crate) static SETTINGS: &[Setting] = &[
 ];
 
 pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
-/// Replaces `segment.bytes`, and has no minimum. Kafka describes it only while it is set.
+/// Takes precedence over `segment.bytes`. A Kafka client must set that to at least 1 MiB, but may set this to any
+/// `int`. A value below [`MIN_SEGMENT_BYTES`] acts as that minimum. Kafka describes this setting only while it is set.
 pub(crate) const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 
 const MAX_INT: i64 = i32::MAX as i64;
@@ -306,7 +315,11 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))
 }
 
-/// Parses a duration for which `i64::MAX` milliseconds is an ordinary value, and does not mean unlimited.
+/// Parses a duration in milliseconds. The three parsers of durations differ in how they treat `i64::MAX`:
+///
+/// - This one accepts it as an ordinary duration.
+/// - [`parse_duration_limit`] returns `None`, which means unlimited.
+/// - [`parse_duration`] rejects it.
 fn parse_millis(text: &str) -> ParseResult<Duration> {
     let millis: u64 = parse_number(text, "milliseconds")?;
     if i64::try_from(millis).is_err() {

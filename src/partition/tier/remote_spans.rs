@@ -35,12 +35,15 @@ pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset
     if manifest.end < view.local_log_start {
         return Ok(None);
     }
+    // List the pages, and then the newer objects. Each object is converted to a `PageEntry`, which has the offsets,
+    // size and timestamp that a span needs, so that one loop can handle both.
     let mut entries = manifest.pages.clone();
     if let Some(page) = &tier.first_page
         && let Some(first) = entries.first()
         && page.objects.last().is_some_and(|object| object.end == first.end)
     {
-        // The first page has been downloaded, so its objects can take its place.
+        // The content of the first page is known, so its objects can take its place. The ends were compared to make
+        // sure that the objects reach exactly as far as the entry that they replace, and leave no gap or overlap.
         entries.splice(..1, page.listed(manifest.log_start).iter().map(of_object));
     }
     entries.extend(manifest.objects.iter().map(of_object));
@@ -48,6 +51,8 @@ pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset
         let base_offset = entry.id.start.max(view.log_start());
         let end_offset = entry.end.min(view.local_log_start);
         if base_offset < end_offset {
+            // The entry's last records may still be on the disk, where they count towards the size of the segments.
+            // Subtract them, so that they are not counted twice.
             let local_bytes = bytes_below(view, entry.end, log_end)?;
             let summary = SegmentSummary { base_offset, end_offset, bytes: entry.bytes.saturating_sub(local_bytes) };
             spans.push(RemoteSpan { summary, max_timestamp: entry.max_timestamp });
@@ -67,6 +72,8 @@ fn of_object(object: &ObjectEntry) -> PageEntry {
 
 /// Returns the size of the local batches that are entirely below `offset`.
 pub(super) fn bytes_below(view: &LogSegments, offset: Offset, log_end: Offset) -> Result<u64> {
+    // All batches are below the log end offset. The second condition excludes a local log without records, in which
+    // `offset` is both the start and the end. The search below handles that case.
     if offset >= log_end && offset > view.local_log_start {
         return Ok(view.size_bytes());
     }

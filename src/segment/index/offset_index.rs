@@ -73,7 +73,13 @@ impl IndexEntry {
 /// assert_eq!(parsed.entries(), index.entries());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct OffsetIndex(pub(crate) SparseIndex<RawEntry, 1>);
+pub struct OffsetIndex(
+    /// In memory, each entry takes one 64-bit word.
+    ///
+    /// A segment's own index may have its older entries only in the file, so any method that returns entries may read
+    /// that file. An index that is handed to the application has all entries in memory, and never does.
+    pub(crate) SparseIndex<RawEntry, 1>,
+);
 
 impl fmt::Debug for OffsetIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -118,6 +124,7 @@ impl RelativeEntry for RawEntry {
     type Key = Offset;
     const KIND: FileKind = FileKind::OffsetIndex;
     const NAME: &'static str = "offset index";
+    /// Both fields must exceed those of the previous entry. With −1, the first entry may be 0, but not negative.
     const LOWER_BOUND: Self = Self { offset: -1, position: -1 };
 
     fn can_follow(&self, previous: &Self) -> bool {
@@ -189,6 +196,7 @@ impl OffsetIndex {
     /// If there is none, returns the start of the segment. A scan can always start there.
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
+        // If the file cannot be read, a scan from the start of the segment is slower, but still correct.
         self.try_lookup(offset).unwrap_or_else(|_| self.start())
     }
 
@@ -204,6 +212,8 @@ impl OffsetIndex {
         IndexEntry { offset: self.0.base_offset(), position: 0 }
     }
 
+    /// Returns the last entry whose position is below `position`. Returns `None` if there is none, or if the file
+    /// cannot be read.
     pub(crate) fn last_before_position(&self, position: u64) -> Option<IndexEntry> {
         self.0.find_last(|entry| u64::from(entry.position.cast_unsigned()) < position).unwrap_or_default()
     }
@@ -211,18 +221,21 @@ impl OffsetIndex {
     /// Returns the last entry, if any.
     #[must_use]
     pub fn last(&self) -> Option<IndexEntry> {
+        // This is also `None` if the entry is only in the file, and cannot be read.
         self.0.last()
     }
 
     /// Returns the first entry, if any.
     #[must_use]
     pub fn first(&self) -> Option<IndexEntry> {
+        // This is also `None` if the entry is only in the file, and cannot be read.
         self.0.first()
     }
 
     /// Returns all entries in offset order.
     #[must_use]
     pub fn entries(&self) -> Vec<IndexEntry> {
+        // If the file cannot be read, this omits the entries that are only there.
         self.0.entries()
     }
 

@@ -88,6 +88,7 @@ requests! {
     10504: Reassign => Done, Alter;
     10505: ListReassignments => Vec<ReassignmentProgress>, Describe;
     10506: CancelReassignments => Done, Alter;
+    // Returns the number of partitions whose leader has changed.
     10507: ElectPreferredLeaders => usize, Alter;
     10508: SetVoter => Done, Alter;
     10509: SetCordoned => Done, Alter;
@@ -95,15 +96,18 @@ requests! {
     10511: ElectUncleanLeader => Option<DataLoss>, Alter;
     10512: AcknowledgeDataLoss => Done, Alter;
     10513: GetReplicaStatus => ReplicaStatus, Describe;
-    // Verifying can start a repair, or take a partition offline.
+    // Returns the unreadable offsets. Needs `Alter`, because verifying can start a repair, or take a partition offline.
     10514: VerifyReplica => Vec<Range<Offset>>, Alter;
     10515: AcknowledgeCorruption => Done, Alter;
     10516: AttachStore => Vec<LostOffsets>, Alter;
-    // The handlers of these requests authorize each topic and group.
+
+    // The handlers of the remaining requests authorize each topic and group.
     10517: GetTopics => Vec<TopicInfo>;
     10518: GetPartitions => Vec<Response<PartitionInfo>>;
+    // Returns each segment with the time of its last write.
     10519: GetSegments => Vec<(SegmentSummary, Timestamp)>;
     10520: FindOffset => Offset;
+    // Returns the new log start offset.
     10521: DeleteRecords => Offset;
     10522: FetchRecords => Fetched;
     10523: ProduceRecords => Produced;
@@ -142,18 +146,27 @@ structs! {
         details: Bytes [tag 10000],
     }
 
+    /// The wire form of [`ServerStatus`](super::status::ServerStatus).
     struct Status {
+        /// The node that responds.
         node: NodeId,
+        /// `None` if the log is standalone.
         cluster: Option<ClusterDescription>,
         addresses: Vec<NodeAddress>,
         partitions: Vec<PartitionEntry>,
+        /// The partitions whose replica on `node` has damage that is neither repaired nor acknowledged yet.
         corrupt_replicas: Vec<TopicPartition> [tag 10000],
         store_problems: Vec<String> [tag 10001],
     }
     struct NodeAddress { node: NodeId, host: String, port: u16 }
     struct PartitionEntry { partition: TopicPartition, state: PartitionState }
 
-    struct Plan { targets: Vec<Target>, throttle: Option<u64>, drained_node: Option<NodeId> }
+    struct Plan {
+        targets: Vec<Target>,
+        /// In bytes per second, or `None` for no limit.
+        throttle: Option<u64>,
+        drained_node: Option<NodeId>,
+    }
     struct Target { partition: TopicPartition, replicas: Vec<NodeId> }
 }
 
@@ -185,9 +198,20 @@ structs! {
         /// One entry for each record.
         choices: Vec<RecordChoices>,
     }
-    /// What a batch cannot say about a record: whether the producer chooses its partition and its timestamp.
-    struct RecordChoices { partition: Option<u32>, has_timestamp: bool }
-    struct Produced { acknowledged: usize, first_failure: Option<(usize, Failure)>, throttle_time: Duration }
+    /// What a batch cannot say about a record: whether the client has chosen its partition and its timestamp.
+    struct RecordChoices {
+        /// `None` if the server's producer chooses the partition.
+        partition: Option<u32>,
+        /// If `false`, the server ignores the timestamp in the batch, and sends the record without one.
+        has_timestamp: bool,
+    }
+    struct Produced {
+        /// The number of records that were acknowledged. They can include records after the first failure.
+        acknowledged: usize,
+        /// The index in the request and the error of the first record that failed.
+        first_failure: Option<(usize, Failure)>,
+        throttle_time: Duration,
+    }
 
     struct GetGroups {}
     struct GroupEntry { name: String, state: String }
@@ -209,6 +233,8 @@ structs! {
         retention_bytes: Option<u64>,
         max_held_bytes: Option<u64>,
         leader_epoch: Option<LeaderEpoch>,
+        /// The bytes appended since the leader's replica was opened. Two values can be compared only if they have the
+        /// same `leader_epoch`.
         appended_bytes: u64,
     }
     /// Without a topic, covers all of the group's topics. Without an index, covers all partitions of the topic.
@@ -217,7 +243,8 @@ structs! {
         topic: Option<String>,
         index: Option<u32>,
         target: ResetTarget,
-        /// Whether the group may have members. If not, the reset of a group with members is refused.
+        /// Permits the reset even if the group has members. If `false`, the server refuses to reset such a group. This
+        /// does not state that the group has any members.
         is_running: bool,
     }
     struct ResetTarget { kind: i8, value: i64 }
@@ -248,6 +275,7 @@ layout!(ReplicaStatus: is_repairing, has_loss, lost_offsets);
 
 impl Failure {
     pub(super) fn new(error: &Error) -> Self {
+        // A `Remote` error is only a code and a message, which have fields of their own.
         let has_details = !matches!(error.last_attempt(), Error::Other(OtherError::Remote { .. }));
         let details = if has_details { encode_error(error).into() } else { Bytes::new() };
         Self { code: codes::of(error), message: codes::message(error).unwrap_or_default(), details }

@@ -102,7 +102,10 @@ impl TlsConfig {
         Ok(Self { client: Arc::new(client), server: Arc::new(server), verifier, chain })
     }
 
-    /// Checks that a node's certificate chain is trusted and valid now.
+    /// Checks that a node's certificate chain is trusted and valid now. Does not check its name.
+    ///
+    /// This verifies the chain as a client's, even if the node is the server of a connection. That works because every
+    /// node's certificate must be valid for both client and server authentication.
     fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         self.verifier.verify_client_cert(own, intermediates, UnixTime::now())?;
@@ -129,7 +132,12 @@ impl SharedTls {
         self.0.lock().clone()
     }
 
-    /// Fails if the peers would reject `node` with the new certificate.
+    /// Replaces the CAs, the certificate and the key. New sessions use all three. Open sessions verify their peers
+    /// against the new CAs when the next verification is due.
+    ///
+    /// Fails, and changes nothing, unless the new certificate names `node`, is from one of the new CAs, and is valid
+    /// now for client authentication. Does not check that it is valid for server authentication, or that the peers
+    /// trust its CA.
     pub(super) fn replace(&self, config: TlsConfig, node: NodeId) -> io::Result<()> {
         check_name(&config.chain, node)?;
         config.verify(&config.chain).map_err(explain_own("other nodes would reject the certificate"))?;
@@ -137,6 +145,7 @@ impl SharedTls {
         Ok(())
     }
 
+    /// Checks only that this node's certificate names `node`, not that it is trusted or valid now.
     pub(super) fn check_own_certificate(&self, node: NodeId) -> io::Result<()> {
         check_name(&self.current().chain, node)
     }
@@ -212,6 +221,8 @@ impl Read for TlsStream {
             let _ = self.flush();
             result.map_err(|error| explain(&error))?;
         } else if self.session.is_handshaking() {
+            // The session wants no input until it has sent its pending handshake messages, such as a client's first
+            // one. If they cannot be sent, no read follows that could report the failure, so return this error.
             self.flush()?;
         }
         self.verify_peer_if_due()?;

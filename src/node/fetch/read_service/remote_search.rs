@@ -10,9 +10,17 @@ use crate::types::Offset;
 pub(crate) type RemoteSearch = BoxFuture<'static, Result<Option<OffsetAndTimestamp>>>;
 
 impl ReadService {
-    /// Searches the object store for each query whose local lookup has succeeded. If a search finds a record, that
-    /// record replaces the local result. `start_search` returns `None` if a query needs no search. The searches run
-    /// concurrently, and occupy no thread while they wait.
+    /// Searches the object store for each query whose local lookup has succeeded, and returns the updated `results`.
+    /// The searches run concurrently, and occupy no thread while they wait.
+    ///
+    /// If a search finds a record, that record replaces the local result. A lookup asks for the first record that
+    /// matches, and the records that are only in the object store precede all local ones.
+    ///
+    /// - `T` is what a query asks for, such as a timestamp. `R` is the answer, such as an offset.
+    /// - `results` has the result of the local lookup for each of `queries`, in the same order.
+    /// - `start_search` gets a query's partition, its `T` and its local answer. It returns `None` if the query needs no
+    ///   search.
+    /// - `to_result` converts the record that a search has found to an answer.
     pub(crate) async fn search_remote<T: Copy + Sync, R: Send>(
         &self,
         queries: &[PartitionQuery<T>],
