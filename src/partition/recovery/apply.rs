@@ -229,6 +229,11 @@ impl<'a> Applier<'a> {
         let log = &mut self.log;
         let RecoveringLog { log_start, end, .. } = *log;
         trace::warn!(dir, "log end offset {end} is below log start offset {log_start}, restarting with an empty log");
+        // Once the empty log exists, the next recovery could no longer tell that it has replaced another one.
+        if dir.kind.reports_losses() {
+            dir.corruption.with_state(|state| state.findings.restarted_at = Some(log_start));
+            skip_if_disk_full(dir.findings_store().save())?;
+        }
         let mut quarantined = Vec::new();
         for segment in log.segments.drain(..).rev() {
             if segment.size() > 0 {

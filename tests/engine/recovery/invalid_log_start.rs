@@ -10,9 +10,13 @@ use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, ReadOption
 
 const CHECKPOINT: &str = "data/wal-0/log-start-offset-checkpoint";
 
-fn open(storage: &MemoryStorage) -> Partition {
+fn try_open(storage: &MemoryStorage) -> taffrail::Result<Partition> {
     let config = PartitionConfig::new().segment_bytes(1_500);
-    Partition::builder("data/wal-0").config(config).storage(storage.shared()).open().unwrap()
+    Partition::builder("data/wal-0").config(config).storage(storage.shared()).open()
+}
+
+fn open(storage: &MemoryStorage) -> Partition {
+    try_open(storage).unwrap()
 }
 
 fn append(partition: &Partition, count: usize) {
@@ -90,6 +94,25 @@ fn corrupt_log_start_offset_quarantines_segments() {
             (partition.log_start_offset(), partition.log_end_offset(), record_count(&partition)),
             (Offset(0), Offset(50), 50)
         );
+    }
+}
+
+#[test]
+fn restart_is_reported_although_its_recovery_was_interrupted() {
+    let damaged = MemoryStorage::new(1);
+    let partition = open(&damaged);
+    append(&partition, 12);
+    partition.close().unwrap();
+    damaged.set_contents("data/wal-0/inventory.taffrail", &[]).unwrap();
+    damaged.set_contents(CHECKPOINT, b"0\n1\nwal 0 900\n").unwrap();
+    for operation in 0.. {
+        let storage = damaged.snapshot();
+        storage.crash_at(storage.operation_count() + operation);
+        if try_open(&storage).is_ok() {
+            break;
+        }
+        let partition = open(&storage.crash(operation));
+        assert_eq!(partition.recovery().restarted_at, Some(Offset(900)), "crash at operation {operation}");
     }
 }
 

@@ -89,8 +89,8 @@ pub(crate) enum EndAction {
     },
     /// Deletes the segments with these base offsets, which lie below the log start offset.
     DeleteObsolete(Vec<Offset>),
-    /// Sets all segments aside as `.kept` files, including these obsolete ones, and starts an empty log at the log
-    /// start offset.
+    /// Saves the restart as a finding, sets all segments aside as `.kept` files, including these obsolete ones, and
+    /// starts an empty log at the log start offset.
     RestartLog {
         obsolete: Vec<Offset>,
     },
