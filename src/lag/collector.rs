@@ -88,9 +88,9 @@ impl<'a> LagTarget<'a> {
     /// Returns `true` if a hold protects the record at `position`, because a group listed in the hold has not consumed
     /// the record yet.
     fn is_held(&self, holds: &HeldGroupOffsets, position: Offset) -> bool {
-        let Some(hold) = holds.min_committed(self.topic, self.partition) else { return false };
-        match hold.min_offset {
-            Some(lowest_committed) => lowest_committed <= position,
+        let Some(progress) = holds.progress(self.topic, self.partition) else { return false };
+        match progress.committed {
+            Some(committed) => committed.lowest <= position,
             // The offset of one of the groups is unknown, so all records are protected.
             None => true,
         }

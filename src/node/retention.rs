@@ -173,7 +173,7 @@ impl Pass<'_> {
                 "failed to store a producer snapshot"
             );
         }
-        let progress = self.group_offsets.min_committed(topic, partition.name());
+        let progress = self.group_offsets.progress(topic, partition.name());
         match partition.maintenance().run_with_group_progress(self.now, progress, age_limit) {
             Ok(report) => {
                 report_retention_metrics(topic, &report.deleted_segments);

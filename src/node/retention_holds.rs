@@ -9,7 +9,7 @@ use crate::directory::local_topics::Topic;
 use crate::directory::retention_loss::{LossesByGroup, RetentionLoss, RetentionLossQueue};
 use crate::group::client::GroupClient;
 use crate::group::state_machine::{CommittedOffsets, OffsetCommit};
-use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
+use crate::partition::{CommittedBounds, DeletedSegment, DeletionReason, GroupProgress, Partition};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -97,21 +97,22 @@ impl HeldGroupOffsets {
         if committed.applies_to(topic.id) { Some(committed.value.offset) } else { None }
     }
 
-    /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
-    /// `min_offset` is `None` if any of the groups has no known committed offset.
-    pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &TopicPartition) -> Option<GroupProgress<'t>> {
+    /// Returns the progress of the groups that hold the partition, or `None` if the topic has no holds.
+    pub(crate) fn progress<'t>(&self, topic: &'t Topic, partition: &TopicPartition) -> Option<GroupProgress<'t>> {
         let groups = &topic.config.partition.retention.held_groups;
         if groups.is_empty() {
             return None;
         }
-        let mut min_offset = Offset(u64::MAX);
+        let mut lowest = Offset(u64::MAX);
+        let mut highest = Offset::ZERO;
         for group in groups {
             let Some(committed) = self.committed_offset(group, topic, partition) else {
-                return Some(GroupProgress { groups, min_offset: None });
+                return Some(GroupProgress { groups, committed: None });
             };
-            min_offset = min_offset.min(committed);
+            lowest = lowest.min(committed);
+            highest = highest.max(committed);
         }
-        Some(GroupProgress { groups, min_offset: Some(min_offset) })
+        Some(GroupProgress { groups, committed: Some(CommittedBounds { lowest, highest }) })
     }
 
     /// Returns the part of the `deleted` segments that each group with a hold had not read.

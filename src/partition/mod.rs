@@ -141,7 +141,7 @@ pub(crate) use self::{
     read::fetch::FetchSplitter,
     read::offset_location::{AppendTotals, list_segments},
     read::raw_fetch::RawFetch,
-    retention::rules::{AgeLimit, GroupProgress},
+    retention::rules::{AgeLimit, CommittedBounds, GroupProgress},
     write::batch_limits::BatchLimits,
     write::flush_scheduler::FlushListener,
     write::flusher::AppendTicket,

@@ -96,11 +96,18 @@ pub(crate) enum AgeLimit {
 /// The progress in one partition of the consumer groups that retention waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GroupProgress<'a> {
-    /// The groups that `min_offset` was computed from. If they differ from the configured groups, the whole log counts
+    /// The groups that `committed` was computed from. If they differ from the configured groups, the whole log counts
     /// as unread.
     pub(crate) groups: &'a [String],
-    /// Their lowest committed offset, or `None` if any group's offset is missing or unknown.
-    pub(crate) min_offset: Option<Offset>,
+    /// `None` if any group's offset is missing or unknown.
+    pub(crate) committed: Option<CommittedBounds>,
+}
+
+/// The lowest and the highest of several groups' committed offsets in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CommittedBounds {
+    pub(crate) lowest: Offset,
+    pub(crate) highest: Offset,
 }
 
 /// Protects up to `max_bytes` of unread records from retention.
@@ -124,10 +131,10 @@ impl GroupHold {
         }
         let first_unread = if let Some(progress) = progress
             && progress.groups == retention.held_groups
-            && let Some(offset) = progress.min_offset
-            && offset <= high_watermark
+            && let Some(committed) = progress.committed
+            && committed.highest <= high_watermark
         {
-            offset
+            committed.lowest
         } else {
             Offset::ZERO
         };
@@ -330,7 +337,8 @@ mod tests {
                 .map(|group_hold| (group_hold.first_unread.0, group_hold.max_bytes))
         };
         let groups = retention.get_held_groups();
-        let progress = |groups, offset: Option<u64>| Some(GroupProgress { groups, min_offset: offset.map(Offset) });
+        let bounds = |offset| CommittedBounds { lowest: Offset(offset), highest: Offset(offset) };
+        let progress = |groups, offset: Option<u64>| Some(GroupProgress { groups, committed: offset.map(bounds) });
         assert_eq!(hold_for(&config, progress(groups, Some(20))), Some((20, 7)));
         assert_eq!(hold_for(&config, progress(groups, Some(30))), Some((30, 7)));
         assert_eq!(hold_for(&config, progress(groups, Some(31))), Some((0, 7)), "offset above the high watermark");

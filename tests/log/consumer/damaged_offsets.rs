@@ -178,3 +178,27 @@ fn retention_hold_does_not_believe_the_commit_before_a_skipped_one() {
         assert_eq!(log.partition(("t", 0)).unwrap().log_start_offset(), Offset(log_start));
     }
 }
+
+#[test]
+fn offset_beyond_the_end_holds_all_records_whatever_other_groups_have_read() {
+    for (second_offset, log_start) in [(6, 3), (1_000, 0)] {
+        let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+        let log = builder(&BadBlocks::new(MemoryStorage::new(1).shared())).clock(clock.clone()).open().unwrap();
+        let retention = Retention::forever().hold_for_groups(["first", "second"], 1 << 30);
+        let config = TopicConfig::new().partitions(1).retention(retention);
+        log.create_topic("t", config.set("retention.ms", "1000").unwrap()).unwrap();
+        for _ in 0..6 {
+            log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+            log.partition(("t", 0)).unwrap().roll().unwrap();
+        }
+        for (group, offset) in [("first", 3), ("second", second_offset)] {
+            let mut consumer = log.consumer(group).assign([("t", 0)]).open().unwrap();
+            consumer.commit_offsets([(("t", 0), Offset(offset))]).unwrap();
+        }
+        for _ in 0..4 {
+            clock.advance(Duration::from_secs(400));
+            log.tick();
+        }
+        assert_eq!(log.partition(("t", 0)).unwrap().log_start_offset(), Offset(log_start));
+    }
+}
