@@ -626,6 +626,113 @@ fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed(
     assert_eq!((cluster.values(follower, "t", 0), cluster.isr("t", 0)), (expected, vec![1, 2, 3]));
 }
 
+/// Deletes the key `00`, and compacts only the leader's replica until the tombstone is gone. Another node then leads,
+/// which has the same tombstone horizon, but still has the tombstone and the deleted record. Returns the new leader,
+/// the former one and the third node.
+fn start_with_uncompacted_leader() -> (TestCluster, [u32; 3]) {
+    let (cluster, [compacted, ..]) = start(topic().cleanup_policy(CleanupPolicy::Compact).delete_retention(SECOND));
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::tombstone("00").timestamp(Timestamp(20))).unwrap().wait().unwrap();
+    replica(&cluster, compacted).roll().unwrap();
+    producer.send("t", Record::new("12").key("12").timestamp(Timestamp(21))).unwrap().wait().unwrap();
+    for _ in 0..2 {
+        cluster.run_for(2 * SECOND);
+        cluster.log(compacted).compact(("t", 0)).unwrap();
+    }
+    // The followers receive the horizon together with this record.
+    producer.send("t", Record::new("13").key("13").timestamp(Timestamp(22))).unwrap().wait().unwrap();
+    drop(producer);
+    cluster.run_for(SECOND);
+    cluster.stop(compacted);
+    cluster.restart(compacted);
+    cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
+    let leader = cluster.leader("t", 0);
+    let other = (1..=3).find(|node| ![compacted, leader].contains(node)).unwrap();
+    // `values` would fail on a tombstone.
+    assert_eq!(cluster.values(compacted, "t", 0)[0], "01");
+    let first = replica(&cluster, leader).try_read(Offset::ZERO, ReadOptions::new()).unwrap();
+    assert_eq!(first.records().next().unwrap().key(), Some(&b"00"[..]));
+    (cluster, [leader, compacted, other])
+}
+
+fn log_end(cluster: &TestCluster, node: u32) -> u64 {
+    cluster.log(node).raw_partition("t", 0).map_or(0, |replica| replica.log_end_offset().0)
+}
+
+/// Wipes the node `copier`, and returns once it has copied the deleted record, but not yet its tombstone.
+fn start_copy(cluster: &TestCluster, copier: u32) {
+    cluster.stop(copier);
+    cluster.run_for(SECOND);
+    cluster.wipe(copier);
+    cluster.set_round_trip(Duration::from_millis(20));
+    cluster.restart(copier);
+    cluster.run_until("the copy has begun", || log_end(cluster, copier) > 0);
+    assert!(log_end(cluster, copier) <= RECORD_COUNT);
+}
+
+#[test]
+fn copy_of_a_compacted_log_resumes_after_a_full_disk() {
+    let (cluster, [leader, _, copier]) = start_with_uncompacted_leader();
+    start_copy(&cluster, copier);
+    let epoch = cluster.state("t", 0).leader_epoch;
+    let copied = log_end(&cluster, copier);
+    cluster.storage(copier).set_disk_full();
+    cluster.run_until("the leader has a new epoch", || cluster.state("t", 0).leader_epoch > epoch);
+    assert_eq!(cluster.leader("t", 0), leader);
+    cluster.storage(copier).clear_disk_full();
+    cluster.run_until("the copy is in sync", || {
+        assert!(log_end(&cluster, copier) >= copied, "the copy has started again");
+        cluster.isr("t", 0).contains(&copier)
+    });
+}
+
+#[test]
+fn unfinished_copy_that_wins_an_unclean_election_keeps_its_log_under_the_next_leader() {
+    let (cluster, [leader, compacted, copier]) = start_with_uncompacted_leader();
+    start_copy(&cluster, copier);
+    cluster.block(leader, copier);
+    cluster.block(compacted, copier);
+    cluster.stop(compacted);
+    cluster.stop(leader);
+    cluster.heal();
+    cluster.run_for(30 * SECOND);
+    cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap();
+    assert_eq!(cluster.leader("t", 0), copier);
+    cluster.restart(compacted);
+    cluster.run_until("the former leader is in sync", || cluster.isr("t", 0).contains(&compacted));
+    let producer = cluster.log(0).producer().open().unwrap();
+    producer.send("t", Record::new("new").key("new").timestamp(Timestamp(30))).unwrap().wait().unwrap();
+    let end = log_end(&cluster, copier);
+    assert!(end < RECORD_COUNT);
+
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
+    assert_eq!(cluster.leader("t", 0), compacted);
+    drop(producer.send("t", Record::new("newer").key("newer").timestamp(Timestamp(31))).unwrap());
+    cluster.run_until("the record is replicated", || {
+        assert!(log_end(&cluster, copier) >= end, "a replica in the ISR has discarded its log");
+        log_end(&cluster, copier) > end
+    });
+}
+
+#[test]
+fn copy_that_continues_from_another_leader_does_not_revive_a_key() {
+    for restarts in [false, true] {
+        let (cluster, [leader, compacted, copier]) = start_with_uncompacted_leader();
+        start_copy(&cluster, copier);
+        cluster.block(leader, copier);
+        if restarts {
+            cluster.stop(copier);
+        }
+        cluster.stop(leader);
+        assert_eq!(cluster.wait_for_new_leader("t", 0, leader), compacted);
+        if restarts {
+            cluster.restart(copier);
+        }
+        cluster.run_until("the copy is in sync", || cluster.isr("t", 0).contains(&copier));
+        assert!(!is_key_revived(&cluster, copier), "restarts: {restarts}");
+    }
+}
+
 #[test]
 fn compacted_replicas_keep_their_logs_if_all_have_lost_the_end() {
     let (cluster, [leader, follower, other]) = start(topic().cleanup_policy(CleanupPolicy::Compact));

@@ -146,6 +146,13 @@ impl Follower {
         }
     }
 
+    /// Takes over the unfinished copy of `previous`, which has followed the same leader without an interruption.
+    pub(super) fn continue_copy_of(&mut self, previous: &Self) {
+        if let (Some(writer), Some(previous_writer)) = (&mut self.writer, &previous.writer) {
+            writer.horizon_of_copy = previous_writer.horizon_of_copy;
+        }
+    }
+
     pub(super) const fn epoch(&self) -> LeaderEpoch {
         self.epoch
     }

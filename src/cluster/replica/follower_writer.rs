@@ -84,6 +84,9 @@ impl Write {
 pub(super) struct FollowerWriter {
     epoch: LeaderEpoch,
     refusal: Refusal,
+    /// The leader's tombstone horizon when this follower last began to copy the log, or zero if it has begun no copy
+    /// from this leader. See [`Self::begin_copy`].
+    pub(super) horizon_of_copy: Offset,
     fetcher: Arc<WorkQueue>,
     pub(super) tier: TierFollower,
 }
@@ -116,7 +119,7 @@ pub(super) enum NextFetch {
 
 impl FollowerWriter {
     pub(super) fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
-        Self { epoch, refusal: Refusal::None, fetcher, tier: TierFollower::default() }
+        Self { epoch, refusal: Refusal::None, horizon_of_copy: Offset::ZERO, fetcher, tier: TierFollower::default() }
     }
 
     pub(super) const fn has_unreported_divergence(&self) -> bool {
@@ -165,13 +168,17 @@ impl FollowerWriter {
             FollowerAction::Truncate { offset } => {
                 let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
                 truncate(partition, offset)?;
+                // After an unclean election, this log can end below its own horizon. New records will take the offsets
+                // in between, and must not make other replicas discard their logs if this one leads again.
+                let highest_horizon = partition.log_end_offset().max(response.tombstone_horizon);
+                partition.replication().lower_tombstone_horizon(highest_horizon)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 let Removal::Allowed = self.prepare_removal(log, offset)? else { return Ok(NextFetch::AfterBackoff) };
                 keep_caught_up_epoch(partition, offset)?;
                 partition.replication().restart_at_leader_start(offset, response.producer_snapshot_at(offset))?;
-                partition.replication().raise_tombstone_horizon(response.tombstone_horizon)?;
+                self.begin_copy(partition, response)?;
                 log.record_truncation(before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
@@ -192,22 +199,24 @@ impl FollowerWriter {
     }
 
     /// Stores the tombstone horizon, the records and the catch-up point of a response.
-    fn store(&self, log: &DetachedLog, response: &PartitionResponse) -> Result<NextFetch> {
+    fn store(&mut self, log: &DetachedLog, response: &PartitionResponse) -> Result<NextFetch> {
         let partition = &log.partition;
+        let end = partition.log_end_offset();
         let horizon = response.tombstone_horizon;
-        if horizon > partition.replication().tombstone_horizon() {
-            let end = partition.log_end_offset();
-            // Suppose that this log ends at 50, and the leader's horizon is 90. The leader may have removed a tombstone
-            // at 70 for a key that this log still has. A log that ends at zero has no keys, and so is not affected.
-            if Offset::ZERO < end && end < horizon {
-                discard_outdated_log(partition, end, horizon)?;
-                return Ok(NextFetch::Immediately);
-            }
-            partition.replication().raise_tombstone_horizon(horizon)?;
+        let known_horizon = partition.replication().tombstone_horizon().max(self.horizon_of_copy);
+        // Suppose that this log ends at 50, and the leader's horizon is 90. The leader may have removed a tombstone at
+        // 70 for a key that this log still has. A log that ends at zero has no keys, and so is not affected.
+        if horizon > known_horizon && Offset::ZERO < end && end < horizon {
+            discard_outdated_log(partition, end, horizon)?;
+            return Ok(NextFetch::Immediately);
         }
         if !response.records.is_empty() {
+            let is_empty = partition.log_state().local_log_start == end;
+            if is_empty {
+                self.begin_copy(partition, response)?;
+            }
             let leader = &response.summary;
-            if partition.log_end_offset() < leader.high_watermark {
+            if end < leader.high_watermark {
                 // The leader may have compacted these committed records already.
                 partition.replication().record_copied_history(leader.log_end_offset)?;
             }
@@ -223,10 +232,23 @@ impl FollowerWriter {
                 Err(error) => return Err(error),
             }
         }
+        store_horizon_if_reached(partition, response)?;
         match response.required {
             Some(point) => store_catch_up_if_reached(log, point),
             None => Ok(NextFetch::Immediately),
         }
+    }
+
+    /// Prepares an empty log for a copy of the leader's. Until the copy has reached the leader's tombstone horizon, that
+    /// horizon is kept only in memory, so that a copy which continues from another leader is discarded.
+    ///
+    /// Replicas with the same horizon can have removed different tombstones. Suppose that the horizon is 90, and that
+    /// the first leader still has a record at 10 and its tombstone at 70, while the second has removed both. A follower
+    /// that copied 0..50 from the first, and the rest from the second, would keep the deleted record.
+    fn begin_copy(&mut self, partition: &Partition, response: &PartitionResponse) -> Result<()> {
+        partition.replication().lower_tombstone_horizon(partition.log_end_offset())?;
+        self.horizon_of_copy = response.tombstone_horizon;
+        store_horizon_if_reached(partition, response)
     }
 
     /// Decides whether the records at and after `offset` may be removed. Saves them first if they may be committed.
@@ -328,7 +350,7 @@ impl FollowerWriter {
         let snapshot = response.producer_snapshot_at(leader.log_start);
         log.partition.replication().restart_at_leader_start(leader.log_start, snapshot)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        log.partition.replication().raise_tombstone_horizon(response.tombstone_horizon)
+        self.begin_copy(&log.partition, response)
     }
 
     /// Continues with an empty log at the end of the uploaded records, unless this log has committed records that
@@ -346,7 +368,7 @@ impl FollowerWriter {
         keep_caught_up_epoch(&log.partition, matching_end)?;
         log.partition.restore().restart_from_tier(point)?;
         log.record_truncation(&before, matching_end, self.epoch);
-        log.partition.replication().raise_tombstone_horizon(response.tombstone_horizon)?;
+        self.begin_copy(&log.partition, response)?;
         log.leader_log_start = Some(leader.log_start);
         Ok(NextFetch::EvenIfUnchanged)
     }
@@ -359,6 +381,21 @@ fn ranks_below(rank: Option<LeaderEpoch>, other: Option<LeaderEpoch>) -> bool {
         (None, Some(_)) => true,
         (_, None) => false,
     }
+}
+
+/// Stores the leader's tombstone horizon, once this log has every committed record below it.
+fn store_horizon_if_reached(partition: &Partition, response: &PartitionResponse) -> Result<()> {
+    let horizon = response.tombstone_horizon;
+    // The horizon can be above the high watermark if the leader has lost records.
+    let required_end = horizon.min(response.summary.high_watermark);
+    if horizon <= partition.replication().tombstone_horizon() || partition.log_end_offset() < required_end {
+        return Ok(());
+    }
+    // A power loss must not leave an unfinished copy that has the horizon.
+    if partition.synced_offset() < required_end {
+        partition.sync_log()?;
+    }
+    partition.replication().raise_tombstone_horizon(horizon)
 }
 
 /// Stores the `point` that the leader requires this follower to reach, once the records below it are durable. The
@@ -413,16 +450,15 @@ fn remove_unreadable_tail(partition: &Partition, start: Offset) -> Result<()> {
     }
 }
 
-/// Discards a log that ends below the leader's tombstone horizon, so that it is copied again, and adopts the horizon.
+/// Discards a log that ends below the leader's tombstone horizon, so that it is copied again.
 ///
-/// Such a log has lost data, for example because it was restored from an old copy, or it belongs to an internal topic
-/// whose leader did not wait for this follower. It cannot be kept, because it may have records whose tombstones or
-/// transaction markers the leader no longer has.
+/// Such a log has lost data, for example because it was restored from an old copy. Or it is an unfinished copy from an
+/// earlier leader or process, or it belongs to an internal topic whose leader did not wait for this follower. It cannot
+/// be kept, because it may have records whose tombstones or transaction markers the leader no longer has.
 fn discard_outdated_log(partition: &Partition, end: Offset, horizon: Offset) -> Result<()> {
     trace::warn!(
         partition,
         "copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}"
     );
-    partition.discard_log()?;
-    partition.replication().raise_tombstone_horizon(horizon)
+    partition.discard_log()
 }

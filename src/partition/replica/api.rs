@@ -346,7 +346,7 @@ impl PartitionReplication<'_> {
         self.inner.lock_writer()?.raise_tombstone_horizon(offset)
     }
 
-    /// Durably lowers [`Self::tombstone_horizon`] to at most `offset`, after the records from there on were lost.
+    /// Durably lowers [`Self::tombstone_horizon`] to at most `offset`, because the log lacks the records from there on.
     pub(crate) fn lower_tombstone_horizon(&self, offset: Offset) -> Result<()> {
         let mut writer = self.inner.lock_writer()?;
         writer.update_replica_history(|history| history.tombstone_horizon = history.tombstone_horizon.min(offset))

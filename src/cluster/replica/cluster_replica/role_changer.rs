@@ -149,7 +149,7 @@ impl RoleChanger<'_> {
         let mut state = self.core.state.lock();
         if !state.has_role_for(assignment) {
             let role = match fetcher {
-                Some(fetcher) => Role::Follower(Box::new(Follower::new(assignment.state.leader_epoch, fetcher))),
+                Some(fetcher) => Role::Follower(Box::new(next_follower(&state, assignment, fetcher))),
                 None => Role::Inactive,
             };
             state.set_role(role);
@@ -234,4 +234,18 @@ impl RoleChanger<'_> {
         self.begin_epoch(&assignment);
         self.publish_role();
     }
+}
+
+/// Returns the follower for `assignment`, which is about to replace the role and the assignment in `state`.
+fn next_follower(state: &ReplicaState, assignment: &Assignment, fetcher: Arc<WorkQueue>) -> Follower {
+    let new = &assignment.state;
+    let mut follower = Follower::new(new.leader_epoch, fetcher);
+    // If an epoch was skipped, the leader may have been a follower in it, and have replaced its own log.
+    if let (Role::Follower(previous), Some(Assignment { state: old, .. })) = (&state.role, &state.assignment)
+        && old.leader == new.leader
+        && old.leader_epoch.0.checked_add(1) == Some(new.leader_epoch.0)
+    {
+        follower.continue_copy_of(previous);
+    }
+    follower
 }
