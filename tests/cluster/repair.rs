@@ -675,13 +675,13 @@ fn copy_of_a_compacted_log_resumes_after_a_full_disk() {
     let (cluster, [leader, _, copier]) = start_with_uncompacted_leader();
     start_copy(&cluster, copier);
     let epoch = cluster.state("t", 0).leader_epoch;
-    let copied = log_end(&cluster, copier);
+    let progress = log_end(&cluster, copier);
     cluster.storage(copier).set_disk_full();
     cluster.run_until("the leader has a new epoch", || cluster.state("t", 0).leader_epoch > epoch);
     assert_eq!(cluster.leader("t", 0), leader);
     cluster.storage(copier).clear_disk_full();
     cluster.run_until("the copy is in sync", || {
-        assert!(log_end(&cluster, copier) >= copied, "the copy has started again");
+        assert!(log_end(&cluster, copier) >= progress, "the copy has started again");
         cluster.isr("t", 0).contains(&copier)
     });
 }
