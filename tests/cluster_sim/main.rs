@@ -138,6 +138,7 @@ const COMMON_EVENTS: &[&str] = &[
     "network partitions",
     "clogged links",
     "clock jumps",
+    #[cfg(feature = "raft")]
     "starts of a stray node",
     "leader changes",
     "coordinator changes",

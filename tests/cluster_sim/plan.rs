@@ -204,7 +204,8 @@ impl Plan {
             protects_replicas: true,
             upkeep: Upkeep { scrubs: matches!(seed % 11, 3 | 5 | 8), balances_leaders: matches!(seed % 11, 5 | 8 | 9) },
             appenders: has_appenders(seed).then_some(AppenderPlan::new(seed)),
-            stray_node: (seed % 17 < 4).then_some(9),
+            // The stray node lists several voters.
+            stray_node: (seed % 17 < 4 && cfg!(feature = "raft")).then_some(9),
             lasting_fault: None,
             commit_bound: None,
             #[cfg(feature = "tiering")]
