@@ -512,6 +512,7 @@ fn only_a_closed_node_with_all_records_is_accepted() {
 }
 
 #[test]
+#[cfg(feature = "raft")]
 fn node_that_was_cut_off_before_it_was_closed_is_rejected() {
     let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
     cluster.create_topic("t", TopicConfig::new());
