@@ -97,7 +97,8 @@ fn oversized_frame_is_not_read() {
     let len = MAX_FRAME_BYTES + 1;
     stream.write_all(&u32::try_from(len).unwrap().to_be_bytes()).unwrap();
 
-    let piece = vec![0; 1 << 20];
+    // Under Wine, a large write can block for ever if the peer resets the connection during it.
+    let piece = [0; 4096];
     let written = (0..len / piece.len()).try_for_each(|_| stream.write_all(&piece));
     assert!(written.is_err());
 }
