@@ -267,7 +267,22 @@ impl Engine {
         if (times_out && !may_campaign) || has_transfer_ended {
             self.step_down();
         }
-        self.is_leader() && self.node.raft.heartbeat_elapsed() == 0
+        let has_sent_heartbeats = self.is_leader() && self.node.raft.heartbeat_elapsed() == 0;
+        if has_sent_heartbeats {
+            self.remind_successor();
+        }
+        has_sent_heartbeats
+    }
+
+    /// Tells the successor of a resigning leader again to start its election, if it has the whole log. The `raft` crate
+    /// does so only once, but that message can be lost, and a voter ignores it just after a restart.
+    fn remind_successor(&mut self) {
+        let raft = &mut self.node.raft;
+        if let Some(successor) = raft.lead_transferee
+            && raft.prs().get(successor).is_some_and(|progress| progress.matched == raft.raft_log.last_index())
+        {
+            raft.send_timeout_now(successor);
+        }
     }
 
     /// Returns `true` while this leader is transferring its leadership to another voter.

@@ -24,6 +24,10 @@ struct Host {
 struct Cluster {
     hosts: SortedMap<u32, Host>,
     isolated: SortedSet<u32>,
+    /// The number of messages that nodes which are not isolated have sent to each other.
+    sent_count: usize,
+    /// The position among those of the message that the network loses.
+    lost_message: Option<usize>,
     now: MonotonicTime,
     seed: u64,
     errors: Vec<String>,
@@ -99,8 +103,12 @@ impl Cluster {
                 host.restored_snapshot = Some(snapshot);
             }
             Output::Send { to, message } if !self.isolated.contains(&node) && !self.isolated.contains(&to.0) => {
-                let error = self.quorum(to.0).step(NodeId(node), &message).err();
-                self.errors.extend(error.map(|error| error.reason));
+                let is_lost = self.lost_message == Some(self.sent_count);
+                self.sent_count += 1;
+                if !is_lost {
+                    let error = self.quorum(to.0).step(NodeId(node), &message).err();
+                    self.errors.extend(error.map(|error| error.reason));
+                }
             }
             _ => {}
         }
@@ -171,6 +179,27 @@ fn leadership_is_transferred_without_a_timeout() {
         cluster.quorum(leader).resign(epoch, Some(NodeId(successor)));
         cluster.run_for_millis(1);
         assert_eq!(cluster.leaders(), [successor]);
+    }
+}
+
+/// A rolling deploy closes the controller just after another voter has restarted, while connections still lose frames.
+#[test]
+fn leadership_is_transferred_without_a_timeout_whichever_message_is_lost() {
+    for (restarted, successor) in [(2, 2), (2, 3)] {
+        for position in 0.. {
+            let mut cluster = Cluster::of_three(0);
+            let lost_message = cluster.sent_count + position;
+            cluster.lost_message = Some(lost_message);
+            cluster.start(key(restarted, 1), &[1, 2, 3], cluster.hosts[&restarted].log.clone());
+            cluster.run_for_millis(1);
+            let epoch = cluster.status(1).epoch;
+            cluster.quorum(1).resign(epoch, Some(NodeId(successor)));
+            cluster.run_for_millis(60);
+            assert_eq!(cluster.leaders(), [successor], "node {restarted} restarted, and message {position} was lost");
+            if cluster.sent_count <= lost_message {
+                break;
+            }
+        }
     }
 }
 
