@@ -91,17 +91,22 @@ fn process_at_the_expected_address_replaces_a_stranger() {
     }
 }
 
-/// A node that restarts quickly can connect before its peer has read the end of the previous connection.
+/// A node that restarts quickly can connect before its peer has read the end of the previous connection. Its transport
+/// connects as soon as it is bound, so it does not know its cluster yet.
 #[test]
 fn second_process_is_not_reported_as_a_duplicate_at_once() {
-    let node = builder(0).allow_nodes(NodeId(1)..=NodeId(1)).bind(ANY_PORT).unwrap();
-    let start = |address| {
-        let builder = builder(1).peer(NodeId(0), node.local_addr()).advertise(address);
-        builder.reconnect_backoff(Duration::MAX, Duration::MAX).bind(address).unwrap()
-    };
-    let [first_address, second_address, ..] = reserve_addresses();
-    let first = start(first_address);
-    wait_until(&first, |status| status.peers[&NodeId(0)].is_connected());
-    let second = start(second_address);
-    expect_outgoing_error(&second, 0, "the previous connection of node 1 has not ended yet");
+    for has_first_joined in [false, true] {
+        let node = builder(0).allow_nodes(NodeId(1)..=NodeId(1)).bind(ANY_PORT).unwrap();
+        let advertising = |address| builder(1).peer(NodeId(0), node.local_addr()).advertise(address);
+        let [first_address, second_address, ..] = reserve_addresses();
+        let first = advertising(first_address).bind(first_address).unwrap();
+        if has_first_joined {
+            node.learn_cluster("shop", Some([1; 16]));
+            first.learn_cluster("shop", Some([1; 16]));
+        }
+        wait_until(&first, |status| status.peers[&NodeId(0)].is_connected());
+        let second = advertising(second_address).reconnect_backoff(Duration::MAX, Duration::MAX);
+        let second = second.bind(second_address).unwrap();
+        expect_outgoing_error(&second, 0, "the previous connection of node 1 has not ended yet");
+    }
 }

@@ -124,7 +124,7 @@ struct Incoming {
 impl Incoming {
     /// Records that another process claims the node id. For the first [`CLOSE_DELAY`], fails with a transient
     /// rejection: the peer may just have restarted, and this node may not have noticed the end of the old connection
-    /// yet. Returns `Ok` if the connection has outlasted that delay, so the other process counts as a duplicate.
+    /// yet. Returns `Ok` if the connection has outlasted that delay, so both processes are running.
     fn contest(&mut self, node: NodeId) -> Result<(), Rejection> {
         let now = SystemClock.monotonic();
         let contested_at = *self.contested_at.get_or_insert(now);
@@ -409,10 +409,7 @@ impl Peer {
                     *incoming = Err("the process was not at the peer's address".to_owned());
                     continue;
                 }
-                Conflict::Duplicate => {
-                    current.contest(request.from)?;
-                    RejectionKind::Duplicate
-                }
+                Conflict::Duplicate => RejectionKind::Duplicate,
                 // The processes may belong to different clusters, so the new one must wait, but not give up.
                 Conflict::Undecided => RejectionKind::Other,
                 Conflict::SecondIsMember => {
@@ -421,6 +418,7 @@ impl Peer {
                 }
             };
             let node = request.from;
+            current.contest(node)?;
             let host = current.socket.peer_addr()?.ip();
             let reason = format!("another process is connected as node {node}, from {host}");
             return Err(Rejection { kind, reason });
