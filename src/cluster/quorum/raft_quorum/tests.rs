@@ -26,7 +26,7 @@ struct Cluster {
     isolated: SortedSet<u32>,
     /// The number of messages that nodes which are not isolated have sent to each other.
     sent_count: usize,
-    /// The position among those of the message that the network loses.
+    /// The network loses the message that is sent when `sent_count` has this value.
     lost_message: Option<usize>,
     now: MonotonicTime,
     seed: u64,
