@@ -34,6 +34,8 @@ mod report;
 mod segment_writer;
 mod select;
 mod stall;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::PathBuf;
@@ -629,6 +631,23 @@ impl Cleaner {
     }
 
     fn begin_round(&self, state: &mut CleanerState, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
+        let Some(plan) = self.plan_round(state, now, trigger)? else { return Ok(None) };
+        if plan.is_replicated {
+            self.store_tombstone_horizon(&plan)?;
+        }
+        let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
+        state.last_started_round += 1;
+        let report = CompactionReport { rounds: 1, ..self.empty_report() };
+        Ok(Some(Round { id: state.last_started_round, plan, phase, report }))
+    }
+
+    /// Returns the plan for a new round, if one is due. The log can change meanwhile.
+    fn plan_round(
+        &self,
+        state: &mut CleanerState,
+        now: ClockReading,
+        trigger: RoundTrigger,
+    ) -> Result<Option<CompactionPlan>> {
         if !state.may_start_round(trigger, now) {
             return Ok(None);
         }
@@ -643,18 +662,20 @@ impl Cleaner {
             RoundTrigger::Force(early_removal) => early_removal,
             RoundTrigger::IfNeeded | RoundTrigger::ForceAfter(_) => EarlyRemoval::Nothing,
         };
-        let Some(plan) = planner.plan(&self.producers, selection, ages.wall(), early_removal)? else { return Ok(None) };
-        if plan.is_replicated {
-            // Record the offset below which this round may remove tombstones. A replica that is later restored from an
-            // old copy of its directory learns from that offset that it may have missed some.
-            let mut writer = self.writer.lock();
-            self.health.check_writable()?;
-            writer.raise_tombstone_horizon(plan.tombstone_horizon)?;
+        planner.plan(&self.producers, selection, ages.wall(), early_removal)
+    }
+
+    /// Stores the offset below which the round may remove tombstones. A replica that is later restored from an old copy
+    /// of its directory learns from that offset that it may have missed some.
+    fn store_tombstone_horizon(&self, plan: &CompactionPlan) -> Result<()> {
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        // If the log was discarded during the planning, the horizon would mark its new copy as complete. The round
+        // removes nothing then, because its plan is invalid.
+        if plan.is_log_rewound(&writer) {
+            return Ok(());
         }
-        let phase = Phase::Map(Box::new(MapPass::new(&plan, &state.config, &mut state.random, now.monotonic)?));
-        state.last_started_round += 1;
-        let report = CompactionReport { rounds: 1, ..self.empty_report() };
-        Ok(Some(Round { id: state.last_started_round, plan, phase, report }))
+        writer.raise_tombstone_horizon(plan.tombstone_horizon)
     }
 
     fn end_round(&self, state: &mut CleanerState, stop_reason: CompactionStopReason) -> CompactionStatus {
@@ -821,29 +842,5 @@ fn disk_full_path(error: &Error) -> Option<PathBuf> {
     match error {
         Error::Io { source, path, .. } if disk_full_kinds.contains(&source.kind()) => Some(path.clone()),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::thread;
-
-    use crate::error::Error;
-    use crate::partition::Partition;
-    use crate::storage::MemoryStorage;
-
-    #[test]
-    fn waiting_close_runs_before_the_next_step() {
-        let partition = Partition::builder("data/t-0").storage(MemoryStorage::new(1).shared()).open().unwrap();
-        let cleaner = &partition.inner.cleaner;
-        thread::scope(|scope| {
-            let current_step = cleaner.pause();
-            scope.spawn(|| partition.clone().close().unwrap());
-            while cleaner.turnstile.try_lock().is_some() {
-                thread::yield_now();
-            }
-            drop(current_step);
-            assert!(matches!(partition.compact(1), Err(Error::Closed { .. })));
-        });
     }
 }

@@ -233,10 +233,15 @@ impl CompactionPlan {
         if writer.cleanable_end() < end {
             return false;
         }
-        writer.rewind_count() == self.rewind_count
+        !self.is_log_rewound(writer)
             && self.is_allowed_by(writer.config())
             && self.are_removals_still_allowed(writer, end)
             && !is_pinned_below(pins, end)
+    }
+
+    /// Returns whether the log has been truncated or reopened since the planning began. Once true, this stays true.
+    pub(super) fn is_log_rewound(&self, writer: &Writer) -> bool {
+        writer.rewind_count() != self.rewind_count
     }
 
     /// Returns whether `config` still compacts, and retains no more than the configuration of the plan did.

@@ -16,7 +16,7 @@ use crate::record::{BatchBuilder, EndTxnMarker, Record, TransactionResult, Trans
 use crate::storage::MemoryStorage;
 use crate::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId};
 
-const NOW: Timestamp = Timestamp(1_700_000_000_000);
+pub(super) const NOW: Timestamp = Timestamp(1_700_000_000_000);
 const UNCOMMITTED: ReadOptions = ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted);
 const TO_LOG_END: ReadOptions = UNCOMMITTED.up_to(ReadLimit::LogEnd);
 
@@ -56,7 +56,7 @@ fn open_replica(storage: &MemoryStorage, config: PartitionConfig) -> Partition {
     builder(storage, config).in_log(context(storage, /* clean_shutdown */ false)).open().unwrap()
 }
 
-fn follower(config: PartitionConfig) -> Partition {
+pub(super) fn follower(config: PartitionConfig) -> Partition {
     open_replica(&MemoryStorage::new(1), config)
 }
 
@@ -66,12 +66,12 @@ fn leader(config: PartitionConfig) -> Partition {
     partition
 }
 
-fn compacted() -> PartitionConfig {
+pub(super) fn compacted() -> PartitionConfig {
     PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).delete_retention(std::time::Duration::from_hours(24))
 }
 
 /// Returns a batch of `records` records, all with the key "k".
-fn batch(records: usize) -> BatchBuilder {
+pub(super) fn batch(records: usize) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     batch.default_timestamp(NOW);
     for _ in 0..records {
@@ -106,7 +106,7 @@ fn end_transaction(partition: &Partition, result: TransactionResult) -> Result<(
 }
 
 /// Encodes a batch as a leader stores it.
-fn encoded_at(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
+pub(super) fn encoded_at(mut batch: BatchBuilder, base: u64, epoch: i32) -> Vec<u8> {
     batch.set_base_offset(Offset(base));
     batch.set_leader_epoch(LeaderEpoch(epoch));
     batch.encode().unwrap().to_vec()
@@ -122,7 +122,7 @@ fn patched(mut bytes: Vec<u8>, position: usize, patch: &[u8]) -> Vec<u8> {
 }
 
 /// Appends encoded batches as a follower, and waits until they are durable.
-fn replicate(partition: &Partition, bytes: &[u8]) -> Result<()> {
+pub(super) fn replicate(partition: &Partition, bytes: &[u8]) -> Result<()> {
     partition.append_from_leader(bytes, LeaderEpoch(i32::MAX))?.wait()
 }
 
