@@ -734,6 +734,31 @@ fn copy_that_continues_from_another_leader_does_not_revive_a_key() {
 }
 
 #[test]
+fn copy_that_begins_under_an_outdated_high_watermark_does_not_revive_a_key() {
+    let (cluster, [leader, compacted, copier]) = start_with_uncompacted_leader();
+    for node in [copier, compacted, leader] {
+        cluster.stop(node);
+    }
+    // A crash leaves a checkpoint that is some seconds old. This one is older than all records.
+    let checkpoint = b"0\n1\nt 0 0\n";
+    cluster.storage(leader).set_contents("/log/replication-offset-checkpoint", checkpoint).unwrap();
+    cluster.restart(leader);
+    cluster.wipe(copier);
+    cluster.set_round_trip(Duration::from_millis(20));
+    cluster.restart(copier);
+    cluster.run_until("the copy has begun", || log_end(&cluster, copier) > 0);
+    assert!(log_end(&cluster, copier) <= RECORD_COUNT);
+    assert_eq!(replica(&cluster, leader).high_watermark(), Offset::ZERO);
+
+    cluster.block(leader, copier);
+    cluster.stop(leader);
+    cluster.restart(compacted);
+    assert_eq!(cluster.wait_for_new_leader("t", 0, leader), compacted);
+    cluster.run_until("the copy is in sync", || cluster.isr("t", 0).contains(&copier));
+    assert!(!is_key_revived(&cluster, copier));
+}
+
+#[test]
 fn compacted_replicas_keep_their_logs_if_all_have_lost_the_end() {
     let (cluster, [leader, follower, other]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     for node in [follower, other, leader] {

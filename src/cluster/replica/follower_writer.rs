@@ -386,8 +386,12 @@ fn ranks_below(rank: Option<LeaderEpoch>, other: Option<LeaderEpoch>) -> bool {
 /// Stores the leader's tombstone horizon, once this log has every committed record below it.
 fn store_horizon_if_reached(partition: &Partition, response: &PartitionResponse) -> Result<()> {
     let horizon = response.tombstone_horizon;
-    // The horizon can be above the high watermark if the leader has lost records.
-    let required_end = horizon.min(response.summary.high_watermark);
+    // A leader that has just restarted can have an outdated high watermark. Its catch-up point is then at the end of
+    // the log with which it began to lead.
+    let catch_up_end = response.required.map_or(Offset::ZERO, |point| point.offset);
+    let committed_end = response.summary.high_watermark.max(catch_up_end);
+    // The horizon can be above the committed records if the leader has lost some.
+    let required_end = horizon.min(committed_end);
     if horizon <= partition.replication().tombstone_horizon() || partition.log_end_offset() < required_end {
         return Ok(());
     }
