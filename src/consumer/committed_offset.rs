@@ -108,7 +108,7 @@ impl From<&Self> for CommittedOffset {
 
 impl From<CommittedOffset> for state_machine::OffsetAndMetadata {
     fn from(CommittedOffset { offset, leader_epoch, metadata, .. }: CommittedOffset) -> Self {
-        Self { offset, leader_epoch, metadata, negative_offset: None }
+        Self { offset, leader_epoch, metadata, negative_offset: None, known_reset: None }
     }
 }
 

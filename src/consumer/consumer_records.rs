@@ -5,10 +5,11 @@
 
 use std::iter::FusedIterator;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, slice, vec};
 
 use super::consumer_record::{ConsumerRecord, ConsumerRecordView};
-use super::membership::Progress;
+use super::membership::PollLease;
 use super::position::Position;
 use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
 use crate::types::Offset;
@@ -24,6 +25,11 @@ use crate::types::Offset;
 /// unspecified.
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
+///
+/// If a group's member may have lost its partitions while it is still processing these records, iteration **ends early**.
+/// That happens if the member exceeds [`max_poll_interval`](super::ConsumerBuilder::max_poll_interval), or is cut off
+/// from its group for a session timeout. No commit covers the other records, and the partitions' owner receives them
+/// later. Once the member has polled again, committed or closed in time, the records can be read without this limit.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -46,12 +52,13 @@ use crate::types::Offset;
 #[doc(alias = "poll")]
 pub struct ConsumerRecords {
     partitions: Vec<PartitionRecords>,
+    pub(super) time_since_first_failure: Option<Duration>,
 }
 
 impl ConsumerRecords {
     /// Wraps `partitions`, which must have at most one entry for each partition.
     pub(super) const fn new(partitions: Vec<PartitionRecords>) -> Self {
-        Self { partitions }
+        Self { partitions, time_since_first_failure: None }
     }
 
     /// Returns an upper bound on the number of records, without iterating over them.
@@ -59,12 +66,25 @@ impl ConsumerRecords {
         self.partitions.iter().flat_map(PartitionRecords::fetches).map(FetchData::max_record_count).sum()
     }
 
-    /// Makes the iterators set `progress` for each record that they return. The next heartbeat then restarts the
-    /// consumer's `max_poll_interval`, as a poll would.
-    pub(super) fn report_progress_to(&mut self, progress: &Arc<Progress>) {
+    /// Makes the iterators withhold the records once `lease` has ended.
+    pub(super) fn limit_to(&mut self, lease: &Arc<PollLease>) {
         for partition in &mut self.partitions {
-            partition.progress = Some(Arc::clone(progress));
+            partition.lease = Some(Arc::clone(lease));
         }
+    }
+
+    /// Returns for how long the only record of this poll has been failing, or `None` unless the poll is the retry of a
+    /// record that has failed on its own.
+    ///
+    /// After a [failed transaction](super::ConsumerTransaction#failures) or a
+    /// [seek back](crate::Consumer::seek_to_committed), the polls get smaller until they have found the failing record.
+    /// Use this time to give up on that record. Choose a limit that is longer than any outage that you expect, because
+    /// good records fail during an outage too.
+    ///
+    /// The time is not stored. It starts again after a restart, and when the partition moves to another member.
+    #[must_use]
+    pub const fn time_since_first_failure(&self) -> Option<Duration> {
+        self.time_since_first_failure
     }
 
     /// Returns the records by partition, with one entry for each partition that has records.
@@ -85,7 +105,7 @@ impl ConsumerRecords {
     #[must_use]
     #[doc(alias = "count")]
     pub fn len(&self) -> usize {
-        self.iter().count()
+        self.partitions.iter().flat_map(PartitionRecords::fetches).map(|fetched| fetched.records().count()).sum()
     }
 
     /// Returns `true` if there are no records.
@@ -133,13 +153,14 @@ pub struct PartitionRecords {
     start: Position,
     first_fetch: FetchData,
     later_fetches: Vec<FetchData>,
-    progress: Option<Arc<Progress>>,
+    /// Set if a member of a group has polled the records.
+    lease: Option<Arc<PollLease>>,
 }
 
 impl PartitionRecords {
     /// Wraps `fetched`, which must contain a visible record unless the result is appended to other records.
     pub(super) const fn new(topic: Arc<str>, partition: u32, start: Position, fetched: FetchData) -> Self {
-        Self { topic, partition, start, first_fetch: fetched, later_fetches: Vec::new(), progress: None }
+        Self { topic, partition, start, first_fetch: fetched, later_fetches: Vec::new(), lease: None }
     }
 
     fn fetches(&self) -> impl Iterator<Item = &FetchData> {
@@ -169,7 +190,8 @@ impl PartitionRecords {
 
     /// Returns the records, each with the positions around it.
     pub(super) fn into_positioned(self) -> PositionedRecords {
-        PositionedRecords { position: self.start, records: self.into_iter() }
+        // The callers check the member's lease themselves, whenever they hand out one of the records.
+        PositionedRecords { position: self.start, records: Self { lease: None, ..self }.into_iter() }
     }
 
     /// Returns the topic name.
@@ -184,13 +206,16 @@ impl PartitionRecords {
         self.partition
     }
 
-    /// Returns the offset at which the partition's next fetch starts.
+    /// Returns the offset at which the partition's next fetch starts. If iteration has
+    /// [ended early](ConsumerRecords), this is the first offset that it has left out.
     ///
     /// To resume from there later, store [`Reader::position`](crate::Reader::position), which also identifies the
     /// topic.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
-        self.last_fetch().next_offset()
+        let end = self.last_fetch().next_offset();
+        let withheld = self.lease.as_ref().and_then(|lease| lease.first_withheld(&self.topic, self.partition));
+        withheld.map_or(end, |offset| offset.min(end))
     }
 
     /// Returns the partition's high watermark at the time of the fetch.
@@ -241,7 +266,7 @@ pub struct ConsumerRecordsIter<'a> {
     partition: u32,
     /// The unread records of the current fetch.
     records: FetchedRecords<'a>,
-    progress: Option<&'a Progress>,
+    lease: Option<&'a PollLease>,
     /// The current partition's other fetches.
     later_fetches: slice::Iter<'a, FetchData>,
     later_partitions: slice::Iter<'a, PartitionRecords>,
@@ -253,7 +278,7 @@ impl<'a> ConsumerRecordsIter<'a> {
             topic: "",
             partition: 0,
             records: FetchedRecords::empty(),
-            progress: None,
+            lease: None,
             later_fetches: [].iter(),
             later_partitions: partitions.iter(),
         }
@@ -270,7 +295,7 @@ impl<'a> ConsumerRecordsIter<'a> {
         self.topic = &next.topic;
         self.partition = next.partition;
         self.records = next.first_fetch.records();
-        self.progress = next.progress.as_deref();
+        self.lease = next.lease.as_deref();
         self.later_fetches = next.later_fetches.iter();
         Some(())
     }
@@ -284,10 +309,12 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
     fn next(&mut self) -> Option<ConsumerRecordView<'a>> {
         loop {
             if let Some(record) = self.records.next() {
-                report(self.progress);
-                return Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record });
+                if admit(self.lease, self.topic, self.partition, record.offset()) {
+                    return Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record });
+                }
+            } else {
+                self.advance()?;
             }
-            self.advance()?;
         }
     }
 
@@ -296,10 +323,12 @@ impl<'a> Iterator for ConsumerRecordsIter<'a> {
     fn fold<B, F: FnMut(B, ConsumerRecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
         let mut folded = initial;
         loop {
-            let Self { topic, partition, progress, .. } = self;
+            let Self { topic, partition, lease, .. } = self;
             let records = std::mem::replace(&mut self.records, FetchedRecords::empty());
             folded = records.fold(folded, |folded, record| {
-                report(progress);
+                if !admit(lease, topic, partition, record.offset()) {
+                    return folded;
+                }
                 visit(folded, ConsumerRecordView { topic, partition, record })
             });
             if self.advance().is_none() {
@@ -325,7 +354,7 @@ pub struct IntoConsumerRecords {
     partition: u32,
     /// The unread records of the current fetch.
     records: IntoFetchedRecords,
-    progress: Option<Arc<Progress>>,
+    lease: Option<Arc<PollLease>>,
     /// The current partition's other fetches.
     later_fetches: vec::IntoIter<FetchData>,
     later_partitions: vec::IntoIter<PartitionRecords>,
@@ -337,7 +366,7 @@ impl IntoConsumerRecords {
             topic: Arc::default(),
             partition: 0,
             records: FetchData::default().into_iter(),
-            progress: None,
+            lease: None,
             later_fetches: vec::IntoIter::default(),
             later_partitions: partitions.into_iter(),
         }
@@ -353,7 +382,7 @@ impl IntoConsumerRecords {
         self.topic = next.topic;
         self.partition = next.partition;
         self.records = next.first_fetch.into_iter();
-        self.progress = next.progress;
+        self.lease = next.lease;
         self.later_fetches = next.later_fetches.into_iter();
         Some(())
     }
@@ -365,10 +394,12 @@ impl Iterator for IntoConsumerRecords {
     fn next(&mut self) -> Option<ConsumerRecord> {
         loop {
             if let Some(record) = self.records.next() {
-                report(self.progress.as_deref());
-                return Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record });
+                if admit(self.lease.as_deref(), &self.topic, self.partition, record.offset()) {
+                    return Some(ConsumerRecord { topic: Arc::clone(&self.topic), partition: self.partition, record });
+                }
+            } else {
+                self.advance()?;
             }
-            self.advance()?;
         }
     }
 }
@@ -405,9 +436,9 @@ impl Iterator for PositionedRecords {
     }
 }
 
+/// Returns `true` if an iterator may return the record at `offset`. An iterator also asks for the records after one that
+/// is withheld, so that the lease learns where each partition must continue.
 #[inline]
-fn report(progress: Option<&Progress>) {
-    if let Some(progress) = progress {
-        progress.report();
-    }
+fn admit(lease: Option<&PollLease>, topic: &str, partition: u32, offset: Offset) -> bool {
+    lease.is_none_or(|lease| lease.admit(topic, partition, offset))
 }

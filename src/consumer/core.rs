@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::commit_manager::CommitManager;
+use super::commit_manager::{CommitManager, restart_reset_partitions};
 use super::committed_offset::ExplicitOffsets;
 use super::consumer_records::ConsumerRecords;
 use super::fetcher::poll_size::{BASE_RECORDS, PollSize};
@@ -82,6 +82,7 @@ impl ConsumerCore {
 
     /// Returns the fetch position, initializing it from the committed offset if necessary.
     pub(super) fn position(&mut self, topic: &str, partition: u32, deadline: MonotonicTime) -> Result<Position> {
+        self.processing.rewind_to_withheld(&mut self.fetcher);
         if let Some(position) = self.fetcher.resolve_position(topic, partition, deadline)? {
             return self.fetcher.partitions.with_topic_id_and_epoch(topic, partition, position);
         }
@@ -98,6 +99,7 @@ impl ConsumerCore {
     pub(super) fn seek_to_committed(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
         // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
+        self.processing.record_failure(&self.fetcher, selector);
         self.fetcher.partitions.clear_positions(selector)?;
         self.initializer.schedule_now();
         Ok(())
@@ -130,8 +132,15 @@ impl ConsumerCore {
 
     /// Records that a poll is about to return `records`.
     pub(super) fn record_poll(&mut self, records: &mut ConsumerRecords) {
-        self.poll_size.record_poll(records.max_count(), self.fetcher.now());
-        self.fetcher.report_progress_of(records);
+        let max_count = records.max_count().min(self.fetcher.settings.max_poll_records());
+        self.poll_size.record_poll(max_count, self.fetcher.now());
+        self.processing.record_poll(&self.fetcher, records, max_count);
+        // The application has not asked for a large poll, so it must not run out of time because of one.
+        if self.fetcher.settings.has_default_poll_size()
+            && let Some(membership) = self.session.membership()
+        {
+            membership.extend_poll(PollSize::intervals_for(max_count));
+        }
     }
 
     pub(super) fn commit(&mut self) -> Result<()> {
@@ -160,13 +169,14 @@ impl ConsumerCore {
     /// polls. In a transaction, only the transaction's commit shows that.
     pub(super) fn confirm_previous_poll(&mut self) {
         if !self.commits.is_in_transaction() {
-            self.processing.confirm_all();
+            self.processing.confirm_all(&mut self.fetcher);
         }
     }
 
     /// Makes the records of the following polls the input of a transaction.
     pub(super) fn begin_transaction(&mut self) -> Result<()> {
         self.wait_for_pending_commits();
+        self.processing.rewind_to_withheld(&mut self.fetcher);
         for index in self.fetcher.assignment_mut().uncommitted_indexes() {
             let state = &self.fetcher.assignment().states()[index];
             if state.has_uncommitted_records() {
@@ -175,25 +185,39 @@ impl ConsumerCore {
         }
         // The transaction commits the fetch positions, which must not be past records that wait for a handler.
         self.processing.rewind_to_unfinished(&mut self.fetcher, |_| true);
-        self.processing.confirm_all();
+        self.processing.confirm_all(&mut self.fetcher);
         self.commits.begin_transaction();
         Ok(())
     }
 
-    pub(super) fn transaction_offsets(&mut self) -> TransactionOffsets {
-        self.commits.transaction_offsets(&mut self.fetcher, &self.session)
+    /// Returns the offsets for the open transaction to commit.
+    ///
+    /// Fails if the end of the lease has withheld some of the input. The application may have iterated over the input
+    /// several times, so no offset is known to match its output.
+    pub(super) fn transaction_offsets(&mut self) -> Result<TransactionOffsets> {
+        if self.processing.has_withheld_records() {
+            return Err(self.session.not_a_member_error());
+        }
+        Ok(self.commits.transaction_offsets(&mut self.fetcher, &self.session))
+    }
+
+    /// Handles the error with which the coordinator has rejected the offsets of the open transaction.
+    pub(super) fn on_offsets_rejected(&mut self, error: &Error) {
+        restart_reset_partitions(&mut self.fetcher, error);
     }
 
     /// Makes each partition continue after the transaction's input if it has committed, and at the start of that input
     /// if it has aborted. Does nothing if no transaction is open.
     pub(super) fn end_transaction(&mut self, outcome: InputOutcome) {
         let Some(offsets) = self.commits.end_transaction() else { return };
-        let now = self.now();
-        let assignment = self.fetcher.assignment_mut();
         match outcome {
-            InputOutcome::Committed => assignment.cache_committed(&offsets),
-            InputOutcome::Aborted => assignment.rewind_to_unconfirmed(now),
+            InputOutcome::Committed => self.fetcher.assignment_mut().cache_committed(&offsets),
+            InputOutcome::Aborted => {
+                self.processing.record_failure(&self.fetcher, PartitionSelector::All);
+                self.fetcher.assignment_mut().rewind_to_unconfirmed();
+            }
             InputOutcome::InDoubt => {
+                let assignment = self.fetcher.assignment_mut();
                 // Ask the group for the committed offsets again. It answers only once the transaction has ended
                 // (KIP-447), so the offsets are right for either outcome.
                 for (partition, _) in &offsets {
@@ -204,7 +228,7 @@ impl ConsumerCore {
                 self.initializer.schedule_now();
             }
         }
-        self.processing.confirm_all();
+        self.processing.confirm_all(&mut self.fetcher);
     }
 
     /// Stops reading the revoked partitions, and returns those that no longer wait for a handler.

@@ -54,7 +54,7 @@ struct Subscriber {
     join_state: JoinState,
     /// The member id at the last assignment, or empty if nothing was assigned yet. Used in error messages.
     member_id: String,
-    /// Partitions that the group has assigned, but that are not in this node's topic metadata yet.
+    /// Partitions that the group has assigned, but that the consumer cannot take yet. See [`GroupSession::assign`].
     unresolved: PartitionSet,
     /// The topic metadata version at which `unresolved` was last checked.
     metadata_version: u64,
@@ -261,8 +261,8 @@ impl GroupSession {
         !subscriber.unresolved.is_empty() && subscriber.metadata_version != version
     }
 
-    /// Assigns `partitions` and retries the unresolved partitions. Any partition that is not in this node's topic
-    /// metadata is left unresolved.
+    /// Assigns `partitions` and retries the unresolved partitions. A partition is left unresolved if it is not in this
+    /// node's topic metadata, or if the consumer has yet to revoke the same partition of a deleted topic with that name.
     ///
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {
@@ -284,7 +284,7 @@ impl GroupSession {
                     continue;
                 };
                 let result = fetcher.assignment_mut().assign_uninitialized(topic, partition);
-                if let Ok(topic_partition) = result {
+                if let Ok(Some(topic_partition)) = result {
                     assigned.push(topic_partition);
                 } else {
                     subscriber.unresolved.insert(topic_id, partition);

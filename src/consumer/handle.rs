@@ -281,6 +281,10 @@ impl Consumer {
         core.fetcher.errors.clear_partition();
         core.fetcher.partitions.refresh_metadata()?;
         core.commits.poll_pending(&mut core.fetcher);
+        // Do this before the rebalance, so that a member revokes a reset partition before it reads from the new offset.
+        if core.fetcher.assignment_mut().take_needs_offset_lookup() {
+            core.initializer.schedule_now();
+        }
         self.rebalancer.rebalance(core)?;
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
         core.maybe_initialize_positions()?;
@@ -343,7 +347,8 @@ impl Pollable for Consumer {
 
     fn poll_once(&mut self, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
         self.prepare_fetch(Handling::Sequential)?;
-        let mut outcome = self.core.fetcher.fetch(bound)?;
+        let ConsumerCore { fetcher, processing, .. } = &mut *self.core;
+        let mut outcome = processing.fetch(fetcher, bound)?;
         if let FetchOutcome::Records(records) = &mut outcome {
             self.core.record_poll(records);
         }
@@ -478,6 +483,8 @@ impl Consumer {
     ///   group or has not joined yet. The next poll rejoins.
     /// - [`Error::UnknownMemberId`] if partitions are assigned manually and the group has members.
     /// - [`Error::FencedInstanceId`] if another consumer took over the instance id.
+    /// - [`Error::OffsetsReset`] if the group was [reset](crate::Log::reset_running_group) in a partition that has
+    ///   progress from before. That partition continues at its new offset, and the next commit covers the others.
     ///
     /// Other errors:
     ///
@@ -548,6 +555,8 @@ impl Consumer {
     /// - [`Error::TopicIdMismatch`] if a topic was created again after the position was taken, or after the last poll.
     /// - [`Error::OffsetMetadataTooLarge`] if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
+    /// - [`Error::OffsetsReset`] if the group was reset in a partition, and the first commit since then has an offset
+    ///   that is not between the new offset and the fetch position. Nothing is committed.
     /// - [`Error::UnfinishedRecord`] if an offset is past a [`PendingRecord`] that is not done.
     /// - Any error of [`Consumer::commit`].
     #[doc(alias = "commitSync")]
@@ -686,8 +695,11 @@ impl Consumer {
     /// Seeks to the group's committed offsets, or to the
     /// [`start_offset`](crate::consumer::ConsumerBuilder::start_offset) for partitions that have none.
     ///
-    /// Use this to read records again after a handler has failed. A partition with a pending transactional offset
-    /// commit is not read until that transaction ends.
+    /// Use this to read records again after a handler has failed. If the same records keep failing, the consumer backs
+    /// off and narrows them down, as it does for a [transaction](super::ConsumerTransaction#failures). A loop that
+    /// commits after each poll then stops exactly at the failing record.
+    ///
+    /// A partition with a pending transactional offset commit is not read until that transaction ends.
     ///
     /// # Errors
     ///

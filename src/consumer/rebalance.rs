@@ -153,11 +153,12 @@ impl RebalanceContext<'_> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Consumer::commit`](crate::Consumer::commit). Always fails in
-    /// [`RebalanceListener::on_partitions_lost`].
+    /// Returns the same errors as [`Consumer::commit`](crate::Consumer::commit), but leaves out the partitions whose
+    /// offsets were reset instead of failing. Always fails in [`RebalanceListener::on_partitions_lost`].
     pub fn commit(&mut self) -> Result<()> {
         self.check_not_lost()?;
-        self.core.commit()
+        let ConsumerCore { fetcher, session, commits, .. } = &mut *self.core;
+        commits.commit_current_progress(fetcher, session)
     }
 
     /// Commits explicit offsets, like [`Consumer::commit_offsets`](crate::Consumer::commit_offsets).
@@ -259,7 +260,7 @@ impl Rebalancer {
                 return Err(error);
             }
         };
-        // An unresolved partition is assigned by the group, but is not in this node's metadata yet. A metadata change
+        // An unresolved partition is assigned by the group, but the consumer cannot take it yet. A metadata change
         // may make it usable even though the assignment is unchanged.
         let has_work = !is_unchanged(&changes)
             || !self.unannounced.is_empty()

@@ -33,13 +33,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::committed_offset::PartitionOffsets;
+use super::membership::PollLease;
 use super::position::{FetchPosition, Position};
 use super::processing::{ProcessingTracker, QueueHandle};
 use crate::clock::MonotonicTime;
 use crate::config::Durability;
 use crate::directory::local_topics::{Route, Target, Topic, Topics};
 use crate::error::{Error, Result, TimeoutReason};
-use crate::group::state_machine::PartitionSet;
+use crate::group::state_machine::{PartitionSet, ResetId};
 use crate::ids::PartitionId;
 use crate::node::fetch::read_service::is_beyond_log;
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
@@ -54,9 +55,6 @@ const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
 /// Replaces [`FOLLOWER_BACKOFF`] if the follower did not respond. This backoff is longer, because each further attempt
 /// could stall the partition until the request times out.
 const UNREACHABLE_FOLLOWER_BACKOFF: Duration = Duration::from_secs(60);
-/// How long waiting polls skip a partition whose records have failed to be processed, so that a handler that always
-/// fails does not spin.
-const REDELIVERY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Selects the partitions that an operation applies to.
 ///
@@ -139,6 +137,8 @@ pub(super) struct TopicPartitionState {
     pub(super) end_offset: EndOffset,
     /// The group's committed offset, if known.
     pub(super) committed: Option<Position>,
+    /// The latest reset of the group's offset at the time of its lookup. Commits fail after a later one.
+    pub(super) known_reset: Option<ResetId>,
     pub(super) paused: bool,
     /// Whether the partition is being revoked, or its consumer is stopping. It is not fetched meanwhile.
     pub(super) is_leaving: bool,
@@ -215,7 +215,7 @@ pub(super) struct Prefetch {
     pub(super) validated: Option<(Position, LeaderEpoch)>,
 
     // Backoffs after errors.
-    /// Set after the partition's error or a failed handler. Until this time, polls that can wait skip the partition.
+    /// Set after the partition's error. Until this time, polls that can wait skip the partition.
     pub(super) retry_at: Option<MonotonicTime>,
     /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The
     /// leader's first successful response after this time clears it.
@@ -587,6 +587,7 @@ impl TopicPartitionState {
         self.end_offset = EndOffset::Unknown;
         self.prefetch = Prefetch::default();
         self.committed = None;
+        self.known_reset = None;
     }
 }
 
@@ -607,6 +608,9 @@ pub(super) struct SubscriptionState {
     received: Vec<usize>,
     maybe_uncommitted: MaybeUncommitted,
     has_due_start_commits: bool,
+    /// The partitions that this consumer has not committed since it learned of a reset. They need not be assigned.
+    uncommitted_resets: SortedSet<PartitionId>,
+    needs_offset_lookup: bool,
     leaving: Leaving,
 }
 
@@ -676,13 +680,60 @@ impl SubscriptionState {
     }
 
     /// Moves each position back to its first unconfirmed record.
-    pub(super) fn rewind_to_unconfirmed(&mut self, now: MonotonicTime) {
+    pub(super) fn rewind_to_unconfirmed(&mut self) {
         for index in 0..self.states.len() {
             let tracker = self.states[index].processing.as_ref();
             let Some(start) = tracker.and_then(ProcessingTracker::first_unconfirmed) else { continue };
             self.set_position(index, FetchPosition::At(start));
             self.states[index].processing = None;
-            self.states[index].prefetch.retry_at = Some(now.after(REDELIVERY_BACKOFF));
+        }
+    }
+
+    /// Moves each position back to the first record that `lease` has withheld from the application.
+    pub(super) fn rewind_to_withheld(&mut self, lease: &PollLease) {
+        for index in 0..self.states.len() {
+            let state = &self.states[index];
+            // A seek has replaced the position if the partition has no tracker.
+            if state.processing.is_some()
+                && let Some(offset) = lease.first_withheld(&state.topic, state.partition_index)
+                && state.resolved_position().is_some_and(|position| offset < position.offset)
+            {
+                self.set_position(index, FetchPosition::At(offset.into()));
+            }
+        }
+    }
+
+    /// Discards the progress in `partitions`, whose committed offsets were reset. They continue at those offsets.
+    pub(super) fn restart_after_reset(&mut self, partitions: &PartitionSet) {
+        for index in 0..self.states.len() {
+            if self.states[index].is_in(partitions) {
+                self.seek(index, FetchPosition::Uninitialized);
+                self.states[index].known_reset = None;
+                self.uncommitted_resets.insert(self.states[index].partition_id());
+                self.needs_offset_lookup = true;
+            }
+        }
+    }
+
+    /// Returns `true` once after a reset has made it necessary to look up committed offsets.
+    pub(super) fn take_needs_offset_lookup(&mut self) -> bool {
+        std::mem::take(&mut self.needs_offset_lookup)
+    }
+
+    /// Returns `true` if `offset` cannot be the progress of the partition at `index` since a reset of its offset.
+    ///
+    /// An application that keeps its own offsets may still have one from before the reset, even if the partition has
+    /// been revoked and assigned again since.
+    pub(super) fn predates_reset(&self, index: usize, offset: Offset) -> bool {
+        let state = &self.states[index];
+        if !self.uncommitted_resets.contains(&state.partition_id()) {
+            return false;
+        }
+        match (state.committed, state.resolved_position()) {
+            (Some(start), Some(position)) => !(start.offset..=position.offset).contains(&offset),
+            // The application has sought since the reset, and so decides where the partition is.
+            (None, Some(_)) => false,
+            (_, None) => true,
         }
     }
 
@@ -868,6 +919,9 @@ impl SubscriptionState {
     fn set_committed(&mut self, partition: &TopicPartition, committed: Option<Position>) {
         let Some(index) = self.index_of(&partition.topic, partition.partition) else { return };
         self.states[index].committed = committed;
+        if committed.is_some() {
+            self.uncommitted_resets.remove(&self.states[index].partition_id());
+        }
         self.mark_maybe_uncommitted(index);
     }
 
@@ -890,14 +944,17 @@ impl SubscriptionState {
         Ok(())
     }
 
-    /// Assigns one partition without a position, replacing any entry with the same topic name and index.
-    pub(super) fn assign_uninitialized(&mut self, topic: &Topic, partition_index: u32) -> Result<TopicPartition> {
+    /// Assigns one partition without a position. Returns `None` if an entry has the same topic name and index.
+    pub(super) fn assign_uninitialized(
+        &mut self,
+        topic: &Topic,
+        partition_index: u32,
+    ) -> Result<Option<TopicPartition>> {
         let route = topic.route(partition_index)?;
-        self.retain(&|state| state.key() != (&topic.name, partition_index));
-        let index = self.states.partition_point(|state| state.key() < (&topic.name, partition_index));
+        let Err(index) = self.search(&topic.name, partition_index) else { return Ok(None) };
         self.insert(index, topic, partition_index, route, FetchPosition::Uninitialized);
         self.states[index].paused = self.is_fully_paused;
-        Ok(self.states[index].topic_partition())
+        Ok(Some(self.states[index].topic_partition()))
     }
 
     pub(super) fn remove(&mut self, partitions: &PartitionSet) {
@@ -983,6 +1040,7 @@ impl SubscriptionState {
             start_commit: StartCommit::NotNeeded,
             end_offset: EndOffset::Unknown,
             committed: None,
+            known_reset: None,
             paused: false,
             is_leaving: self.leaving == Leaving::All,
             prefetch: Prefetch::default(),

@@ -58,8 +58,7 @@ impl Consumer {
 ///
 /// A commit stores the output and the offsets of the input atomically. If the transaction ends in any other way, its
 /// output is discarded, and the consumer returns the same input again. That includes a transaction that is dropped, for
-/// example by `?`. A loop can therefore log an error and continue. A record that always fails holds up the others that
-/// are polled with it, so send it to another topic instead.
+/// example by `?`. A loop can therefore log an error and continue.
 ///
 /// It dereferences to the [`Transaction`], whose [`send`](Transaction::send) writes the output.
 ///
@@ -95,6 +94,18 @@ impl Consumer {
 ///
 /// While the transaction is open, [`auto_commit`](super::ConsumerBuilder::auto_commit) and a listener's
 /// [`commit`](super::RebalanceContext::commit) commit nothing.
+///
+/// # Failures
+///
+/// After a transaction has failed, the next one receives the same input at once. If that fails too, the consumer waits
+/// for a [backoff](super::ConsumerBuilder::retry_backoff), and returns the input in smaller polls. Each further failure
+/// doubles the backoff and makes the polls smaller, down to one record. A loop that commits after each poll thus commits
+/// the records before a failing one, and the group's offset then names that record. Its partition stops, and the other
+/// partitions continue. Polls do not return records during their backoff, whatever their timeout is.
+///
+/// After ten failures, the consumer reports the record as an [`Error::UnfinishedRecord`] in
+/// [`Log::background_errors`](crate::Log::background_errors). To give up on it, check
+/// [`ConsumerRecords::time_since_first_failure`], send the record to another topic, and commit.
 #[must_use = "a transaction is aborted when dropped"]
 pub struct ConsumerTransaction<'a> {
     transaction: Transaction<'a>,
@@ -117,7 +128,11 @@ impl ConsumerTransaction<'_> {
     /// - The errors with which [`Self::commit`] rejects offsets. The transaction can then only be aborted.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
         if self.has_unsent_offsets {
-            self.transaction.send_offsets(self.input.consumer.core.transaction_offsets())?;
+            let core = &mut self.input.consumer.core;
+            if let Err(error) = self.transaction.send_offsets(core.transaction_offsets()?) {
+                core.on_offsets_rejected(&error);
+                return Err(error);
+            }
             self.has_unsent_offsets = false;
         }
         let records = self.input.consumer.poll(timeout)?;
@@ -133,12 +148,14 @@ impl ConsumerTransaction<'_> {
     /// unknown, the consumer does not read the affected partitions until it is known.
     ///
     /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the consumer was
-    ///   removed from the group or replaced. Other rebalances do not affect the transaction.
+    ///   removed from the group or replaced, or was cut off from it before it had iterated over all input. Other
+    ///   rebalances do not affect the transaction.
+    /// - [`Error::OffsetsReset`] if the group was reset in a partition after the consumer had read from its old offset.
     /// - [`Error::UnknownTopic`] if an input topic was deleted, or the producer belongs to another log.
     /// - Any error of [`Transaction::commit`].
     pub fn commit(self) -> Result<()> {
         let Self { transaction, input, .. } = self;
-        let result = transaction.commit_with(input.consumer.core.transaction_offsets());
+        let result = transaction.commit_with(input.consumer.core.transaction_offsets()?);
         input.consumer.finish_input(result)
     }
 
@@ -160,6 +177,9 @@ impl Consumer {
             Err(CommitFailure::Aborted(error)) => (InputOutcome::Aborted, Err(error)),
             Err(CommitFailure::InDoubt(error)) => (InputOutcome::InDoubt, Err(error)),
         };
+        if let Err(error) = &result {
+            self.core.on_offsets_rejected(error);
+        }
         self.core.end_transaction(outcome);
         result
     }

@@ -1244,6 +1244,22 @@ pub enum Error {
         /// The affected partition.
         partition: TopicPartition,
     },
+    /// The group's offsets were reset, and a commit had progress from before that. Nothing was committed, and a
+    /// transaction is aborted.
+    ///
+    /// A consumer continues these partitions at their new offsets, and its next commit covers the other partitions.
+    #[error(
+        "the offset of group {} was reset in {}, so nothing was committed; poll to continue at the new offset",
+        Abbreviated(group),
+        list_partitions(partitions.iter())
+    )]
+    #[non_exhaustive]
+    OffsetsReset {
+        /// The group id.
+        group: String,
+        /// The partitions whose offsets were reset.
+        partitions: Vec<TopicPartition>,
+    },
     /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
     #[error("offset metadata for {partition} is {size} bytes; the limit is {limit} bytes")]
     #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
@@ -1587,6 +1603,9 @@ impl Clone for Error {
             }
             Self::UnstableOffsetCommit { group, partition } => {
                 Self::UnstableOffsetCommit { group: group.clone(), partition: partition.clone() }
+            }
+            Self::OffsetsReset { group, partitions } => {
+                Self::OffsetsReset { group: group.clone(), partitions: partitions.clone() }
             }
             Self::OffsetMetadataTooLarge { partition, size, limit } => {
                 Self::OffsetMetadataTooLarge { partition: partition.clone(), size: *size, limit: *limit }
@@ -1942,6 +1961,7 @@ impl Error {
             | Self::UnknownMemberId { .. }
             | Self::FencedMemberEpoch { .. }
             | Self::UnfinishedRecord { .. }
+            | Self::OffsetsReset { .. }
             | Self::FencedInstanceId { .. }
             | Self::GroupNotEmpty { .. }
             | Self::InvalidProducerIdMapping { .. }
@@ -2019,6 +2039,15 @@ pub(crate) fn classify_io_error(error: &io::Error) -> ErrorKind {
         | io::ErrorKind::CrossesDevices => ErrorKind::NonRetriable,
         _ if error.raw_os_error() == Some(LINK_LOOP) => ErrorKind::NonRetriable,
         _ => ErrorKind::Retriable,
+    }
+}
+
+/// Names the first few of `partitions`, and counts the others.
+pub(crate) fn list_partitions<'a>(mut partitions: impl Iterator<Item = &'a TopicPartition>) -> String {
+    let names: Vec<_> = partitions.by_ref().take(8).map(ToString::to_string).collect();
+    match partitions.count() {
+        0 => names.join(", "),
+        others => format!("{} and {others} more", names.join(", ")),
     }
 }
 

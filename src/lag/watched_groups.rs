@@ -322,7 +322,13 @@ impl WatchedGroup {
             group: Arc::clone(&self.name),
             partition: self.offsets.partition_name(id)?,
             topic_id: id.topic_id,
-            committed: OffsetAndMetadata { offset, leader_epoch, metadata: String::new(), negative_offset: None },
+            committed: OffsetAndMetadata {
+                offset,
+                leader_epoch,
+                metadata: String::new(),
+                negative_offset: None,
+                known_reset: None,
+            },
             purpose,
         })
     }

@@ -1139,16 +1139,20 @@ impl Log {
     /// that is stuck, while the consumers keep running.
     ///
     /// The call stores the offsets, and revokes their partitions. It does not wait for the members. Each of them gives
-    /// up these partitions in its first poll after its next heartbeat, and the group then assigns them again. A member's
-    /// commits for them succeed until then, but store nothing, so they cannot undo the reset. The group's other
-    /// partitions are not interrupted. As in any rebalance, a partition that comes back is no longer paused, and
-    /// explicit offsets for it are refused while it is away.
+    /// up these partitions in its first poll after its next heartbeat, and the group then assigns them again. The
+    /// group's other partitions are not interrupted. As in any rebalance, a partition that comes back is no longer
+    /// paused, and explicit offsets for it are refused while it is away.
     ///
-    /// A consumer with [manually assigned](crate::consumer::ConsumerBuilder::assign) partitions is not a member. No
-    /// reset moves it, and its next commit overwrites the new offsets, so close it first.
+    /// Progress from before the reset cannot be committed. Such a commit fails with [`Error::OffsetsReset`], and such a
+    /// transaction aborts. Automatic commits leave these partitions out.
     ///
-    /// The [pending records](crate::consumer::PendingRecord) of these partitions are lost. A member waits up to five
-    /// seconds for their handlers, and then continues without them, even with later records of the same keys.
+    /// A consumer with [manually assigned](crate::consumer::ConsumerBuilder::assign) partitions is not a member. It moves
+    /// to the new offsets when its next commit fails. [`Log::commit_offset`] knows nothing about its caller, and
+    /// overwrites them, so stop such callers first.
+    ///
+    /// The [pending records](crate::consumer::PendingRecord) of these partitions are lost. As in any handover, a
+    /// partition waits for their handlers, so that each key stays in order. If none of them ends for
+    /// [`max_poll_interval`](crate::consumer::ConsumerBuilder::max_poll_interval), it continues without them.
     ///
     /// A shift counts from the committed offset, which can advance at any time. To skip a record, name the offset after
     /// it. The later records that were done already are then processed again.

@@ -16,7 +16,6 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::client::PendingReply;
 use crate::metadata::state_machine::OFFSETS_TOPIC;
-use crate::types::TopicPartition;
 use crate::util::sync::Mutex;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -107,13 +106,4 @@ impl CloseTimer {
 pub(crate) fn close_timed_out(action: &str) -> Error {
     let condition = format!("the cluster to {action} before closing; too few of its nodes are running or reachable");
     Error::wait_timed_out(condition)
-}
-
-/// Names the first few of `partitions`, and counts the others.
-pub(crate) fn list_partitions<'a>(mut partitions: impl Iterator<Item = &'a TopicPartition>) -> String {
-    let names: Vec<_> = partitions.by_ref().take(8).map(ToString::to_string).collect();
-    match partitions.count() {
-        0 => names.join(", "),
-        others => format!("{} and {others} more", names.join(", ")),
-    }
 }

@@ -581,7 +581,7 @@ impl TransactionalProducer {
     fn send_offsets(&self, txn_offsets: TransactionOffsets) -> Result<()> {
         self.txn_manager.check_not_failed()?;
         let TransactionOffsets { group, mut member, offsets, topic_ids, .. } = txn_offsets;
-        if offsets.is_empty() {
+        if offsets.is_empty() && !txn_offsets.has_earlier_offsets {
             return Ok(());
         }
         // The group coordinator itself adds the group's partition of `__consumer_offsets` to the transaction.
@@ -912,6 +912,7 @@ const fn rejects_offsets(error: &Error) -> bool {
         Error::UnknownMemberId { .. }
             | Error::FencedMemberEpoch { .. }
             | Error::FencedInstanceId { .. }
+            | Error::OffsetsReset { .. }
             | Error::UnknownTopic { .. }
     )
 }

@@ -360,6 +360,22 @@ impl<A: Detail, B: Detail> Detail for (A, B) {
     }
 }
 
+impl<T: Detail> Detail for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.len().put(out);
+        self.iter().for_each(|element| element.put(out));
+    }
+
+    fn take(input: &mut DetailReader<'_>) -> Option<Self> {
+        // The list grows with the elements that are present, whatever length the sender has declared.
+        let mut elements = Self::new();
+        for _ in 0..usize::take(input)? {
+            elements.push(T::take(input)?);
+        }
+        Some(elements)
+    }
+}
+
 impl<T: Detail> Detail for Option<T> {
     fn put(&self, out: &mut Vec<u8>) {
         self.is_some().put(out);

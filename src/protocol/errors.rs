@@ -262,7 +262,8 @@ error_codes! {
     INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } = 141;
     UNKNOWN_MEMBER_ID = 25:
         UnknownMemberId { group, member, reason } = 142,
-        UnknownInstanceId { group, instance } = 143;
+        UnknownInstanceId { group, instance } = 143,
+        OffsetsReset { group, partitions } = 216;
     INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } in Other = 144;
     REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } in Other = 145;
     INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } = 146;

@@ -332,7 +332,7 @@ fn variant_codes_are_stable() {
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
          IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier
          AppendConflict AppenderFailed NothingAssigned InputNotCommitted TopicIdMismatch UnknownProducerId
-         FlushOfOtherHandle UnsupportedVersion",
+         FlushOfOtherHandle UnsupportedVersion OffsetsReset",
     );
     assert_variant_codes(
         crate::error::TierProblem::VARIANT_CODES,

@@ -121,6 +121,7 @@ impl Server {
             rejected_batches: Arc::default(),
             cached_matches: Arc::default(),
             producer: Arc::default(),
+            known_resets: Arc::default(),
         }
     }
 }

@@ -15,6 +15,7 @@ mod delayed_requests;
 mod failing_disks;
 mod fetch_sessions;
 mod fuzzing;
+mod group_commits;
 mod groups;
 mod limits;
 mod operator;

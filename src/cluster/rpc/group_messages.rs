@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary,
     HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
-    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, Revocation, Subscription,
+    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, ResetId, Revocation, Subscription,
     decode_partitions, encode_partitions,
 };
 use crate::ids::PartitionId;
@@ -135,6 +135,7 @@ pub(crate) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
             committed_offset: value.kafka_offset(),
             committed_leader_epoch: value.leader_epoch.filter(|epoch| epoch.0 >= 0),
             committed_metadata: Some(value.metadata),
+            known_reset: value.known_reset.map(|id| id.0),
         };
         ((name.topic, Some(id)), partition)
     });
@@ -157,6 +158,7 @@ pub(crate) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Resul
                 partition.committed_leader_epoch,
                 partition.committed_metadata.unwrap_or_default(),
             );
+            let value = OffsetAndMetadata { known_reset: partition.known_reset.map(ResetId), ..value };
             offsets.push(((&*topic.name, partition.partition_index).into(), value));
             topic_ids.push(id);
         }
@@ -173,6 +175,7 @@ pub(crate) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
             metadata: Some(committed.value.metadata),
             error: None,
             commit_timestamp: committed.commit_timestamp,
+            last_reset: committed.last_reset.0,
         };
         ((name.topic, committed.topic_id), partition)
     });
@@ -191,7 +194,9 @@ pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
             let metadata = partition.metadata.unwrap_or_default();
             let value =
                 OffsetAndMetadata::from_kafka(partition.committed_offset, partition.committed_leader_epoch, metadata);
-            let committed = OffsetCommit::new(value, partition.commit_timestamp, topic_id);
+            let last_reset = ResetId(partition.last_reset);
+            let committed =
+                OffsetCommit { last_reset, ..OffsetCommit::new(value, partition.commit_timestamp, topic_id) };
             offsets.push(((&*name, partition.partition_index).into(), committed));
         }
     }

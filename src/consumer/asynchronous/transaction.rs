@@ -98,7 +98,13 @@ impl AsyncConsumerTransaction<'_> {
         // sent, a new owner waits for the transaction's outcome (KIP-447), instead of processing the same records.
         if self.has_unsent_offsets {
             let offsets = self.input.offsets().await?;
-            self.transaction.send_offsets(offsets).await?;
+            if let Err(error) = self.transaction.send_offsets(offsets).await {
+                let reject = move |consumer: &mut Consumer| {
+                    consumer.core.on_offsets_rejected(&error);
+                    Err(error)
+                };
+                return self.input.poller.call(reject).await;
+            }
             self.has_unsent_offsets = false;
         }
         let records = self.input.poller.poll().await?;
@@ -166,7 +172,7 @@ struct Input<'a> {
 impl Input<'_> {
     /// Returns the offsets after the records that the transaction's polls have returned.
     async fn offsets(&mut self) -> Result<TransactionOffsets> {
-        self.poller.call(|consumer| Ok(consumer.core.transaction_offsets())).await
+        self.poller.call(|consumer| consumer.core.transaction_offsets()).await
     }
 }
 

@@ -104,7 +104,8 @@ impl ConsumerBuilder {
     /// Adds `(topic, partition)` pairs to the manual assignment.
     ///
     /// A consumer with a manual assignment does not join its group or take part in rebalances. It starts from the
-    /// group's committed offsets, and can commit while the group has no members.
+    /// group's committed offsets, and can commit while the group has no members. If those offsets are
+    /// [reset](crate::Log::reset_running_group), its next commit fails, and it continues at the new offsets.
     pub fn assign(mut self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Self {
         for partition in partitions {
             let TopicPartition { topic, partition } = partition.into();
@@ -193,7 +194,7 @@ impl ConsumerBuilder {
     /// partitions.
     ///
     /// Time spent blocked in a poll does not count. The consumer must also release revoked partitions within
-    /// `interval`.
+    /// `interval`. A poll that has [grown](Self::max_poll_records) gets this much time for every 500 of its records.
     ///
     /// Default: 5 minutes. Kafka: `max.poll.interval.ms`.
     #[doc(alias = "max.poll.interval.ms")]
@@ -262,10 +263,10 @@ impl ConsumerBuilder {
         /// [`ConsumerRecords`](super::ConsumerRecords).
         ///
         /// Without this setting, the polls grow if the application's loop mostly waits for its commits. They double in
-        /// size, up to 64,000 records, until processing one takes four times as long as its commit, or a second. If the
-        /// handler then slows down, the consumer stays in its group, because taking records from the large result
-        /// counts as a poll for `max_poll_interval`. The next poll is small again. Polls in a transaction and for
-        /// concurrent handlers do not grow.
+        /// size until processing one takes four times as long as its commit, or a second. The group allows one
+        /// `max_poll_interval` for every 500 records, so a handler that slows down keeps its partitions. A handler that
+        /// hangs must still lose them, so polls stop growing at 5,500 records, or at 55 minutes if the interval is
+        /// longer than the default. Polls in a transaction and for concurrent handlers do not grow.
         ///
         /// Default: 500, growing as described above. Kafka: `max.poll.records` (default: 500).
         max_poll_records;
@@ -318,6 +319,8 @@ impl ConsumerBuilder {
 
     /// Sets the delay before a [`PendingRecord`](super::PendingRecord) that was dropped is returned again. The delay
     /// starts at `initial`, which must be at least 1 ms, and doubles with each attempt up to `max`.
+    ///
+    /// The same delays apply to a [failed poll](super::ConsumerTransaction#failures), from its second retry on.
     ///
     /// While a partition moves to another member, or the consumer [stops](Consumer::close_gracefully), its delays are
     /// at most a second.
@@ -396,7 +399,7 @@ impl ConsumerBuilder {
         let keep_alive = self.node.groups().keep_alive(&self.group);
         let session = GroupSession::new(self.group, settings, keep_alive);
         let processing = ProcessingManager::new(&fetcher, session.group(), self.pending, self.max_poll_interval);
-        let poll_size = PollSize::new();
+        let poll_size = PollSize::new(self.max_poll_interval);
         let core = ConsumerCore {
             fetcher,
             session,

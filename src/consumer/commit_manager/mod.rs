@@ -15,6 +15,8 @@
 //! - A consumer's commits take effect in the order they were made.
 //! - A new commit omits offsets that are in flight, and includes those whose commit failed.
 //! - A member commits only partitions that it owns, and only under the member id that they were assigned to.
+//! - A commit that has progress from before a reset fails. The consumer discards that progress, so that the next commit
+//!   covers the other partitions. An automatic commit is repeated without it.
 //! - A partition's commits complete before it is revoked. Commits for lost partitions are never retried.
 //! - A commit that was made is sent without further calls on the consumer, and before the member leaves its group.
 
@@ -35,7 +37,7 @@ use super::processing::{ProcessingTracker, QueueHandle};
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::state_machine::TransactionOffsets;
+use crate::group::state_machine::{OffsetAndMetadata, PartitionSet, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
@@ -61,8 +63,15 @@ pub(super) struct CommitManager {
     is_stopping: bool,
     /// Set from the start of a revocation's final commit until that revocation ends, or the commit must be repeated.
     final_commit: Option<FinalCommit>,
-    /// Set while a transaction is open. It has the offsets that were last passed to that transaction.
-    transaction: Option<PartitionOffsets>,
+    transaction: Option<OpenTransaction>,
+}
+
+/// What the consumer has passed to its open transaction.
+#[derive(Default)]
+struct OpenTransaction {
+    latest_offsets: PartitionOffsets,
+    /// Whether any offsets were passed. A partition that has been revoked since is no longer in `latest_offsets`.
+    has_offsets: bool,
 }
 
 /// An asynchronous commit whose result has not been reported yet.
@@ -148,6 +157,7 @@ impl CommitManager {
         let offsets = resolve_topic_ids(fetcher, offsets, deadline)?;
         fetcher.partitions.refresh_metadata()?;
         check_ownership(fetcher.assignment(), session, &offsets)?;
+        check_not_reset(fetcher.assignment(), session, &offsets)?;
         let to_confirm = positions_to_confirm(fetcher.assignment(), &offsets)?;
         self.send_commit_and_wait(fetcher, session, offsets, deadline)?;
         for (tracker, position) in to_confirm {
@@ -236,7 +246,7 @@ impl CommitManager {
             ready!(self.poll_commits_of(fetcher, partitions));
         }
         match self.final_commit_status(fetcher) {
-            // Due: the commit above has failed because a topic was deleted, so the next call repeats it.
+            // Due: the commit above has failed because of a deleted topic or a reset, so the next call repeats it.
             // In flight: the commit may have only offsets of other partitions, which `poll_commits_of` does not await.
             FinalCommitStatus::Due | FinalCommitStatus::InFlight => Poll::Pending,
             FinalCommitStatus::Done => {
@@ -289,7 +299,15 @@ impl CommitManager {
         if !self.needs_final_commit(fetcher) {
             return Ok(());
         }
-        self.commit(fetcher, session)
+        self.commit_current_progress(fetcher, session)
+    }
+
+    /// Like [`Self::commit`], but leaves out the partitions whose offsets turn out to have been reset.
+    pub(super) fn commit_current_progress(&mut self, fetcher: &mut Fetcher, session: &GroupSession) -> Result<()> {
+        match self.commit(fetcher, session) {
+            Err(Error::OffsetsReset { .. }) => self.commit(fetcher, session),
+            result => result,
+        }
     }
 
     pub(super) const fn is_in_transaction(&self) -> bool {
@@ -297,12 +315,12 @@ impl CommitManager {
     }
 
     pub(super) fn begin_transaction(&mut self) {
-        self.transaction = Some(PartitionOffsets::new());
+        self.transaction = Some(OpenTransaction::default());
     }
 
     /// Returns the offsets that were last passed to the transaction, or `None` if no transaction is open.
-    pub(super) const fn end_transaction(&mut self) -> Option<PartitionOffsets> {
-        self.transaction.take()
+    pub(super) fn end_transaction(&mut self) -> Option<PartitionOffsets> {
+        self.transaction.take().map(|transaction| transaction.latest_offsets)
     }
 
     /// Returns the changed fetch positions for the open transaction to commit.
@@ -314,7 +332,9 @@ impl CommitManager {
         let indexes = fetcher.assignment_mut().uncommitted_indexes();
         let OffsetsWithTopicIds { offsets, topic_ids } =
             collect_offsets(fetcher.assignment(), indexes, TopicPartitionState::uncommitted_fetch_position);
-        self.transaction = Some(offsets.clone());
+        let has_earlier_offsets = self.transaction.as_ref().is_some_and(|transaction| transaction.has_offsets);
+        let has_offsets = has_earlier_offsets || !offsets.is_empty();
+        self.transaction = Some(OpenTransaction { latest_offsets: offsets.clone(), has_offsets });
         TransactionOffsets {
             group: session.group().to_owned(),
             member: session.identity_for_transaction(),
@@ -324,6 +344,7 @@ impl CommitManager {
             membership_error: session.member_identity().err(),
             offsets,
             topic_ids,
+            has_earlier_offsets,
         }
     }
 
@@ -356,9 +377,11 @@ impl CommitManager {
             for pending in self.pending.drain(..merged_count) {
                 match (pending.recipient, &result) {
                     (Recipient::Callback(callback), _) => self.due_callbacks.push_back((callback, result.clone())),
-                    // A topic was deleted meanwhile. The next commit leaves it out, and covers the other partitions.
-                    // If a revocation has started its final commit, forgetting that commit makes it due again.
-                    (Recipient::Poll, Err(Error::UnknownTopic { .. })) => self.final_commit = None,
+                    // The next commit leaves out the deleted or reset partitions, and covers the others. If a
+                    // revocation has started its final commit, forgetting that commit makes it due again.
+                    (Recipient::Poll, Err(Error::UnknownTopic { .. } | Error::OffsetsReset { .. })) => {
+                        self.final_commit = None;
+                    }
                     (Recipient::Poll, Err(error)) if self.is_stopping => self.auto_commit_error = Some(error.clone()),
                     (Recipient::Poll, Err(error)) => {
                         // The error of an outage is only reported in the background. Any other is kept for the poll.
@@ -384,6 +407,9 @@ impl CommitManager {
         let finished = self.queue.take_finished()?;
         // Clear the cached committed offsets, so that the next commit includes these partitions again.
         fetcher.assignment_mut().forget_committed(&finished.failed_offsets);
+        if let Err(error) = &finished.result {
+            restart_reset_partitions(fetcher, error);
+        }
         Some(finished)
     }
 
@@ -428,6 +454,38 @@ impl CommitManager {
 impl Drop for CommitManager {
     fn drop(&mut self) {
         self.queue.detach();
+    }
+}
+
+/// If `error` has rejected a commit because of a reset, makes its partitions continue at their new offsets.
+pub(super) fn restart_reset_partitions(fetcher: &mut Fetcher, error: &Error) {
+    let Error::OffsetsReset { partitions, .. } = error else { return };
+    let assignment = fetcher.assignment();
+    let indexes = partitions.iter().filter_map(|name| assignment.index_of(&name.topic, name.partition));
+    let partitions: PartitionSet = indexes.map(|index| assignment.states()[index].partition_id()).collect();
+    fetcher.assignment_mut().restart_after_reset(&partitions);
+    if let Some(membership) = fetcher.membership() {
+        membership.revoke_after_reset(&partitions);
+    }
+}
+
+/// Fails if any of the application's own `offsets` is from before a reset that the consumer already knows.
+fn check_not_reset(
+    assignment: &SubscriptionState,
+    session: &GroupSession,
+    offsets: &OffsetsWithTopicIds,
+) -> Result<()> {
+    let mut partitions = Vec::new();
+    for (partition, commit) in &offsets.offsets {
+        let index = assignment.index_of(&partition.topic, partition.partition);
+        if index.is_some_and(|index| assignment.predates_reset(index, commit.offset)) {
+            partitions.push(partition.clone());
+        }
+    }
+    if partitions.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::OffsetsReset { group: session.group().to_owned(), partitions })
     }
 }
 
@@ -502,7 +560,10 @@ fn resolve_topic_ids(
         // A plain offset belongs to the topic that the consumer has read, which may have been recreated since.
         offset.topic_id = offset.topic_id.or(polled_topic_id(fetcher.assignment(), &partition));
         offset.position().check_topic(&partition.topic, topic.id)?;
-        resolved.push(OffsetEntry { partition, offset: offset.into(), topic_id: topic.id });
+        let index = fetcher.assignment().index_of(&partition.topic, partition.partition);
+        let known_reset = index.and_then(|index| fetcher.assignment().states()[index].known_reset);
+        let offset = OffsetAndMetadata { known_reset, ..offset.into() };
+        resolved.push(OffsetEntry { partition, offset, topic_id: topic.id });
     }
     Ok(resolved)
 }
@@ -526,7 +587,7 @@ fn collect_offsets(
         if let Some(position) = position_of(state) {
             offsets.push(OffsetEntry {
                 partition: state.topic_partition(),
-                offset: CommittedOffset::from(position).into(),
+                offset: OffsetAndMetadata { known_reset: state.known_reset, ..CommittedOffset::from(position).into() },
                 topic_id: state.topic_id(),
             });
         }

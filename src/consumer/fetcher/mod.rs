@@ -57,14 +57,12 @@ use self::context::FetchContext;
 #[cfg(feature = "async")]
 pub(super) use self::options::PollScope;
 use self::options::PollSettings;
-pub(super) use self::options::{FetchOptions, Handling};
+pub(super) use self::options::{FetchOptions, Handling, Selection};
 pub(super) use self::outcome::FetchOutcome;
 use self::outcome::TurnOutcome;
 use self::poll_errors::PollErrors;
-use self::poll_size::BASE_RECORDS;
 pub(super) use self::round_robin::FailedPartitions;
 use self::round_robin::RoundRobin;
-use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::Position;
 use super::prefetch::position_validation::PositionValidator;
@@ -178,16 +176,6 @@ impl Fetcher {
         self.round_robin.permit_repeated_read(&mut self.partitions.assignment);
     }
 
-    /// Makes iterating over `records` count as polling, if the consumer has made this poll larger than the default. The
-    /// application has not asked for so many records, so it must not exceed `max_poll_interval` because of them.
-    pub(super) fn report_progress_of(&self, records: &mut ConsumerRecords) {
-        let has_automatic_size = self.settings.options.max_poll_records.is_none();
-        let has_grown = has_automatic_size && records.max_count() > BASE_RECORDS;
-        if has_grown && let Some(membership) = &self.membership {
-            records.report_progress_to(membership.progress());
-        }
-    }
-
     /// Ends the current `poll_to_end` loop, if there is one.
     pub(super) fn clear_end_offsets(&mut self) {
         self.bound.clear_end_offsets(&mut self.partitions.assignment);
@@ -207,6 +195,14 @@ impl Fetcher {
         // Keep the poll from sleeping, so that it repeats the request, and gives the other partitions their turns.
         self.signal().raise();
         Ok(FetchOutcome::Idle)
+    }
+
+    /// Like [`Self::fetch`], for some of the partitions.
+    pub(super) fn fetch_selected(&mut self, selection: Selection, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
+        self.settings.selection = selection;
+        let outcome = self.fetch(bound);
+        self.settings.selection = Selection::All;
+        outcome
     }
 
     /// Fetches once, unless every partition has reached the end of `bound`.

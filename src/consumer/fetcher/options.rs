@@ -2,7 +2,9 @@
 
 use super::collector::PollLimits;
 use crate::consumer::position::OffsetResetPolicy;
+use crate::consumer::subscription_state::TopicPartitionState;
 use crate::error::{Error, Result};
+use crate::group::state_machine::PartitionSet;
 use crate::partition::ReadOptions;
 use crate::types::IsolationLevel;
 
@@ -57,6 +59,7 @@ pub(in crate::consumer) struct PollSettings {
     pub(in crate::consumer) default_poll_records: usize,
     pub(in crate::consumer) scope: PollScope,
     pub(in crate::consumer) handling: Handling,
+    pub(in crate::consumer) selection: Selection,
 }
 
 impl PollSettings {
@@ -66,11 +69,21 @@ impl PollSettings {
             default_poll_records: usize::MAX,
             scope: PollScope::ReadyPartitions,
             handling: Handling::Sequential,
+            selection: Selection::All,
         }
     }
 
     pub(in crate::consumer) fn max_poll_records(&self) -> usize {
-        self.options.max_poll_records.unwrap_or(self.default_poll_records)
+        let limit = self.options.max_poll_records.unwrap_or(self.default_poll_records);
+        match self.selection {
+            Selection::Retry { max_records, .. } => limit.min(max_records),
+            Selection::All | Selection::Except(_) => limit,
+        }
+    }
+
+    /// Returns `true` unless the application has set the limit on a poll's records.
+    pub(in crate::consumer) const fn has_default_poll_size(&self) -> bool {
+        self.options.max_poll_records.is_none()
     }
 
     pub(super) fn poll_limits(&self) -> PollLimits {
@@ -79,6 +92,28 @@ impl PollSettings {
             (Handling::Sequential, PollScope::OneFetch) | (Handling::Concurrent, _) => 1,
         };
         PollLimits { records: self.max_poll_records(), bytes: self.options.max_bytes, fetches }
+    }
+}
+
+/// The partitions that a fetch reads.
+pub(in crate::consumer) enum Selection {
+    All,
+    /// The fetch repeats up to `max_records` records of a poll that has failed.
+    Retry {
+        partitions: PartitionSet,
+        max_records: usize,
+    },
+    /// The fetch leaves these partitions to their retries.
+    Except(PartitionSet),
+}
+
+impl Selection {
+    pub(super) fn excludes(&self, state: &TopicPartitionState) -> bool {
+        match self {
+            Self::All => false,
+            Self::Retry { partitions, .. } => !state.is_in(partitions),
+            Self::Except(partitions) => state.is_in(partitions),
+        }
     }
 }
 

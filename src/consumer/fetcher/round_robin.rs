@@ -144,7 +144,8 @@ impl RoundRobin {
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
             start = index + 1;
-            if context.bound.excludes(context.state(index)) {
+            let state = context.state(index);
+            if context.bound.excludes(state) || context.settings.selection.excludes(state) {
                 continue;
             }
             if let Some(retry_at) = self.backoff_end(context, index) {

@@ -142,9 +142,14 @@ impl PositionInitializer {
         };
         let state = &fetcher.assignment().states()[index];
         // An offset does not apply if it was committed for an earlier topic with the same name.
-        if let Some(commit) = committed
-            && commit.applies_to(state.topic_id())
-        {
+        let committed = committed.filter(|commit| commit.applies_to(state.topic_id()));
+        let has_position = state.fetch_position != FetchPosition::Uninitialized;
+        fetcher.assignment_mut().state_mut(index).known_reset =
+            Some(committed.map_or_default(|commit| commit.last_reset));
+        if has_position {
+            return Ok(());
+        }
+        if let Some(commit) = committed {
             let position = Position::new(commit.value.offset, commit.value.leader_epoch);
             fetcher.assignment_mut().seek(index, FetchPosition::At(position));
             fetcher.assignment_mut().state_mut(index).committed = Some(position);
@@ -159,11 +164,16 @@ impl PositionInitializer {
     }
 }
 
-/// Returns the partitions that need a position, in sorted order. Deleted partitions need none.
+/// Returns the partitions whose committed offsets must be looked up, in sorted order. Deleted partitions need none.
+///
+/// A consumer that is not a member needs the lookup even if it has sought, because only that lets its commits notice a
+/// later reset.
 fn uninitialized_partitions(fetcher: &Fetcher) -> Vec<TopicPartition> {
     let mut partitions = Vec::new();
     for state in fetcher.assignment().states() {
-        if state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted() {
+        let lacks_position = state.fetch_position == FetchPosition::Uninitialized;
+        let could_miss_reset = fetcher.membership().is_none() && state.known_reset.is_none();
+        if (lacks_position || could_miss_reset) && !state.is_deleted() {
             partitions.push(state.topic_partition());
         }
     }

@@ -1,4 +1,4 @@
-//! The delay before a dropped record is returned again.
+//! The delay before a record whose handler has failed is returned again.
 
 use std::time::Duration;
 
@@ -35,8 +35,8 @@ impl RetryBackoff {
         Ok(())
     }
 
-    /// Returns the delay after a record has been dropped for the `attempts`th time.
-    pub(super) fn delay(self, attempts: u32) -> Duration {
+    /// Returns the delay after a record has failed for the `attempts`th time.
+    pub(in crate::consumer) fn delay(self, attempts: u32) -> Duration {
         let factor = 2_u32.saturating_pow(attempts.saturating_sub(1));
         self.initial.saturating_mul(factor).min(self.max)
     }

@@ -5,6 +5,7 @@
 //! A seek or a new assignment discards the partition's tracker. The records that an async consumer has fetched earlier
 //! still refer to the old tracker, so they cannot affect later commits.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::consumer::position::Position;
@@ -64,6 +65,13 @@ impl ProcessingTracker {
 
     pub(in crate::consumer) fn first_unconfirmed(&self) -> Option<Position> {
         self.state.lock().unconfirmed
+    }
+
+    /// Returns the offsets of the unconfirmed records.
+    pub(in crate::consumer) fn unconfirmed_offsets(&self) -> Option<Range<Offset>> {
+        let state = self.state.lock();
+        let offsets = state.unconfirmed?.offset..state.returned_end?;
+        if offsets.is_empty() { None } else { Some(offsets) }
     }
 
     /// Returns the offset after the last record that the application has received.

@@ -21,10 +21,6 @@ use crate::runtime::next_deadline::earlier;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 
-/// How long a partition waits for its handlers after `reset_running_group` has reset its offset. The wait is short,
-/// because a handler that hangs may be the reason for the reset.
-const RESET_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A record that a leaving partition must finish before the next owner starts.
 pub(in crate::consumer) struct AwaitedRecord {
     partition: TopicPartition,
@@ -58,13 +54,15 @@ pub(in crate::consumer) struct Drained {
 pub(super) struct Handover {
     drains: SortedMap<PartitionId, Drain>,
     next_deadline: Option<MonotonicTime>,
+    /// The revoked partitions whose progress has been discarded, because their offsets were reset.
+    restarted: PartitionSet,
 }
 
 #[derive(Clone, Copy)]
 enum Drain {
-    /// The partition's first unfinished record has been `first_unfinished` from the time `since`.
+    /// The partition's first record that is unfinished or lost has been `first_unfinished` from the time `since`.
     Waiting {
-        first_unfinished: Option<Offset>,
+        first_unfinished: Offset,
         since: MonotonicTime,
     },
     GivenUp,
@@ -76,25 +74,26 @@ impl Handover {
         self.next_deadline
     }
 
-    /// Gives up the records of the partitions that have made no progress for `timeout`, and of all partitions if there
-    /// is no `time_left`.
-    pub(super) fn poll(
-        &mut self,
-        fetcher: &mut Fetcher,
-        revocation: &PendingRevocation,
-        timeout: Duration,
-        time_left: Duration,
-    ) -> Drained {
+    /// Discards the progress of the partitions that are revoked because their offsets were reset. Their pending records
+    /// are lost, but the partitions still wait for the handlers that have them.
+    pub(super) fn restart_reset_partitions(&mut self, fetcher: &mut Fetcher, revocation: &PendingRevocation) {
+        fetcher.assignment_mut().restart_after_reset(&revocation.reset.difference(&self.restarted));
+        self.restarted.clone_from(&revocation.reset);
+    }
+
+    /// Gives up the records of the partitions that have made no progress for `timeout`.
+    pub(super) fn poll(&mut self, fetcher: &mut Fetcher, revocation: &PendingRevocation, timeout: Duration) -> Drained {
         let now = fetcher.now();
         // Rebuild the state, so that it omits the partitions that have drained or are no longer revoked.
-        let previous = std::mem::take(self).drains;
+        let previous = std::mem::take(&mut self.drains);
+        self.next_deadline = None;
         let mut waiting = PartitionSet::default();
         let mut expired = PartitionSet::default();
         let mut first_error = None;
         for state in fetcher.assignment().states_in(&revocation.partitions) {
             let Some(awaited) = AwaitedRecord::of(state, fetcher.settings.handling) else { continue };
             let id = state.partition_id();
-            let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset);
+            let first_unfinished = state.queue.as_ref().and_then(QueueHandle::first_offset).unwrap_or(awaited.offset);
             let since = match previous.get(&id) {
                 Some(Drain::GivenUp) => {
                     self.drains.insert(id, Drain::GivenUp);
@@ -103,8 +102,7 @@ impl Handover {
                 Some(&Drain::Waiting { first_unfinished: before, since }) if before == first_unfinished => since,
                 _ => now,
             };
-            let is_reset = state.is_in(&revocation.reset);
-            let deadline = since.after(if is_reset { RESET_TIMEOUT } else { timeout }).min(now.after(time_left));
+            let deadline = since.after(timeout);
             if now < deadline {
                 self.drains.insert(id, Drain::Waiting { first_unfinished, since });
                 self.next_deadline = earlier(self.next_deadline, Some(deadline));
@@ -113,7 +111,7 @@ impl Handover {
             }
             self.drains.insert(id, Drain::GivenUp);
             expired.insert(id.topic_id, id.index);
-            let error = give_up(state, awaited, is_reset);
+            let error = give_up(state, awaited, state.is_in(&revocation.reset));
             report_unfinished(fetcher, &error);
             first_error.get_or_insert(error);
         }

@@ -5,26 +5,28 @@
 //! - The dispatcher has a *queue* for each partition, with the *unfinished* records for concurrent handlers: those that
 //!   are not marked as done. Such a record is *pending* while a handler has it.
 //!
-//! The manager also fills the queues, reports records that stay unfinished, and runs the *handover*, in which revoked
-//! partitions wait for their handlers.
+//! The manager also repeats the polls that have failed, fills the queues, reports records that stay unfinished, and runs
+//! the *handover*, in which revoked partitions wait for their handlers.
 
 mod handover;
+mod retries;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use self::handover::Handover;
 pub(super) use self::handover::{AwaitedRecord, Drained};
+use self::retries::{PolledOffsets, Retries};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
-use super::fetcher::{FetchOutcome, Fetcher, Handling};
+use super::fetcher::{FetchBound, FetchOutcome, Fetcher, Handling, Selection};
+use super::membership::PollLease;
 use super::processing::{Dispatcher, Gate, PendingGauges, PendingOptions, ProcessingTracker, QueueHandle, Ticket};
-use super::subscription_state::TopicPartitionState;
+use super::subscription_state::{PartitionSelector, TopicPartitionState};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::state_machine::{PartitionSet, PendingRevocation};
 use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
-use crate::runtime::next_deadline::earlier;
 use crate::types::TopicPartition;
 use crate::util::sync::listener_waker;
 
@@ -40,6 +42,13 @@ const FAILURES_TO_REPORT: u32 = 10;
 pub(super) struct ProcessingManager {
     /// The trackers of the partitions that may have unconfirmed records.
     recent: Vec<ProcessingTracker>,
+    /// An upper bound on the number of unconfirmed records.
+    unconfirmed_count: usize,
+    /// The lease of the unconfirmed records, if a member has polled any.
+    lease: Option<Arc<PollLease>>,
+    retries: Retries,
+    /// When the next retry becomes due that the latest fetch has had to leave out.
+    next_retry: Option<MonotonicTime>,
     dispatcher: Dispatcher,
     /// `None` until there are queues.
     gauges: Option<Arc<PendingGauges>>,
@@ -58,6 +67,10 @@ impl ProcessingManager {
     pub(super) fn new(fetcher: &Fetcher, group: &str, options: PendingOptions, max_poll_interval: Duration) -> Self {
         Self {
             recent: Vec::new(),
+            unconfirmed_count: 0,
+            lease: None,
+            retries: Retries::new(options.backoff),
+            next_retry: None,
             dispatcher: Dispatcher::new(group, Arc::clone(fetcher.node().clock()), options),
             gauges: None,
             max_poll_interval,
@@ -76,10 +89,82 @@ impl ProcessingManager {
 
 /// The records of ordinary polls.
 impl ProcessingManager {
-    /// Records that the application has processed the records that ordinary polls have returned.
-    pub(super) fn confirm_all(&mut self) {
+    /// Fetches the records of an ordinary poll: a retry if one is due, and otherwise those of the other partitions.
+    pub(super) fn fetch(&mut self, fetcher: &mut Fetcher, bound: Option<&FetchBound>) -> Result<FetchOutcome> {
+        if self.retries.is_empty() {
+            return fetcher.fetch(bound);
+        }
+        self.retries.remove_finished(fetcher.assignment());
+        let now = fetcher.now();
+        self.next_retry = self.retries.next_due(now);
+        for failed in self.retries.due(now) {
+            let selection = Selection::Retry { partitions: failed.partitions(), max_records: failed.max_records };
+            match fetcher.fetch_selected(selection, bound)? {
+                FetchOutcome::Idle => {}
+                FetchOutcome::Records(mut records) => {
+                    records.time_since_first_failure = failed.time_since_first_failure(now);
+                    return Ok(FetchOutcome::Records(records));
+                }
+                outcome => return Ok(outcome),
+            }
+        }
+        fetcher.fetch_selected(Selection::Except(self.retries.partitions()), bound)
+    }
+
+    /// Records that an ordinary poll is about to return `records`, of which there are at most `max_count`.
+    pub(super) fn record_poll(&mut self, fetcher: &Fetcher, records: &mut ConsumerRecords, max_count: usize) {
+        self.unconfirmed_count += if records.time_since_first_failure.is_some() { 1 } else { max_count };
+        if let Some(membership) = fetcher.membership() {
+            records.limit_to(self.lease.get_or_insert_with(|| membership.poll_lease()));
+        }
+    }
+
+    /// Returns `true` if the end of the member's lease has kept the application from some unconfirmed records.
+    pub(super) fn has_withheld_records(&self) -> bool {
+        self.lease.as_ref().is_some_and(|lease| lease.has_ended())
+    }
+
+    /// Moves the positions back to the records that the end of the member's lease has kept from the application.
+    pub(super) fn rewind_to_withheld(&self, fetcher: &mut Fetcher) {
+        if let Some(lease) = self.lease.as_ref().filter(|lease| lease.has_ended()) {
+            fetcher.assignment_mut().rewind_to_withheld(lease);
+        }
+    }
+
+    /// Records that the application has processed the records that ordinary polls have given it.
+    pub(super) fn confirm_all(&mut self, fetcher: &mut Fetcher) {
+        if let Some(lease) = &self.lease {
+            lease.finish();
+        }
+        self.rewind_to_withheld(fetcher);
+        self.lease = None;
+        self.unconfirmed_count = 0;
         for tracker in self.recent.drain(..) {
             tracker.confirm();
+        }
+    }
+
+    /// Records that the application has failed to process the unconfirmed records of the selected partitions. The caller
+    /// must move their positions back.
+    pub(super) fn record_failure(&mut self, fetcher: &Fetcher, selector: PartitionSelector<'_>) {
+        let assignment = fetcher.assignment();
+        let mut offsets = PolledOffsets::new();
+        for index in assignment.select(selector) {
+            let state = &assignment.states()[index];
+            if let Some(unconfirmed) = state.processing.as_ref().and_then(ProcessingTracker::unconfirmed_offsets) {
+                offsets.insert(state.partition_id(), unconfirmed);
+            }
+        }
+        if offsets.is_empty() {
+            return;
+        }
+        let failed = self.retries.record_failure(offsets, self.unconfirmed_count, fetcher.now());
+        if failed.failures >= FAILURES_TO_REPORT
+            && let Some((id, offset)) = failed.single_record()
+            && let Some(state) = assignment.states().iter().find(|state| state.partition_id() == id)
+        {
+            let reason = "its poll keeps failing, and should give up on it if it can never succeed";
+            report_unfinished(fetcher, &Error::UnfinishedRecord { partition: state.topic_partition(), offset, reason });
         }
     }
 
@@ -115,14 +200,15 @@ impl ProcessingManager {
         self.configured_revision.is_some()
     }
 
-    /// Returns when a poll must call [`Self::update`] or [`Self::poll_handover`] even if nothing wakes it.
+    /// Returns when a poll must update the manager and fetch again, even if nothing wakes it.
     pub(super) fn next_check(&self) -> Option<MonotonicTime> {
         let next_report = if self.has_queues() { Some(self.next_report) } else { None };
-        earlier(earlier(self.next_backoff_end, self.handover.next_deadline()), next_report)
+        [self.next_retry, self.next_backoff_end, self.handover.next_deadline(), next_report].into_iter().flatten().min()
     }
 
     /// Applies the changes of the assignment, ends the backoffs that are due, and reports the records that are stuck.
     pub(super) fn update(&mut self, fetcher: &mut Fetcher) {
+        self.next_retry = None;
         let is_ordinary_poll = fetcher.settings.handling == Handling::Sequential;
         if is_ordinary_poll {
             if !self.has_queues() {
@@ -216,14 +302,9 @@ impl ProcessingManager {
         timeout: Duration,
     ) -> Drained {
         fetcher.assignment_mut().set_leaving(&revocation.partitions);
-        // The group's offsets for these partitions were reset, so their unfinished records no longer matter.
-        fetcher.assignment_mut().discard_unfinished_of(&|state| state.is_in(&revocation.reset));
+        self.handover.restart_reset_partitions(fetcher, revocation);
         self.update(fetcher);
-        // The group removes the member if it has not released the partitions within `revocation.time_left`. Heartbeats
-        // can extend that time, but not if the coordinator runs an earlier release. Stop waiting a little earlier, to
-        // leave time for the final commit.
-        let time_left = revocation.time_left.saturating_sub(self.max_poll_interval / 10);
-        self.handover.poll(fetcher, revocation, timeout, time_left)
+        self.handover.poll(fetcher, revocation, timeout)
     }
 
     /// Records that no partition is being revoked.
@@ -262,5 +343,5 @@ fn report_stuck(fetcher: &Fetcher, record: &ConsumerRecord, reason: &'static str
 }
 
 fn report_unfinished(fetcher: &Fetcher, error: &Error) {
-    report_error!(fetcher.node().env(), error, "a pending record holds up its partition");
+    report_error!(fetcher.node().env(), error, "an unfinished record holds up its partition");
 }

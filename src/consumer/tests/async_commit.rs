@@ -173,7 +173,7 @@ fn transaction_offsets_waits_for_pending_commits() {
     let _other = bump_member_epoch(&fixture);
     commit_at(&mut consumer, 5, &events);
     seek_all(&mut consumer, 6);
-    let offsets = consumer.core.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets().unwrap();
     assert_eq!(events.take(), ["5 committed"]);
     assert_eq!(offsets.offsets.len(), 2);
 }

@@ -68,6 +68,7 @@ impl GroupFixture {
             leader_epoch: Some(LeaderEpoch(0)),
             metadata: String::new(),
             negative_offset: None,
+            known_reset: None,
         };
         self.node.groups().commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
     }
@@ -131,8 +132,14 @@ fn waits_for_unstable_offset() {
             "{error}"
         );
         // An uninitialized position is never committed.
-        let partitions: Vec<_> =
-            consumer.core.transaction_offsets().offsets.into_iter().map(|(partition, _)| partition.partition).collect();
+        let partitions: Vec<_> = consumer
+            .core
+            .transaction_offsets()
+            .unwrap()
+            .offsets
+            .into_iter()
+            .map(|(partition, _)| partition.partition)
+            .collect();
         assert_eq!(partitions, [1]);
         fixture.end_transaction(producer, outcome);
         assert_eq!(first_offsets(&mut consumer), [], "the lookup is retried only after the backoff");
@@ -166,10 +173,10 @@ fn transaction_offsets_carry_member_and_positions() {
             .err()
     };
     // A consumer that has not joined is rejected, even if the group is empty.
-    let before_join = commit_error(consumer.core.transaction_offsets());
+    let before_join = commit_error(consumer.core.transaction_offsets().unwrap());
     assert!(matches!(before_join, Some(Error::UnknownMemberId { .. })), "{before_join:?}");
     assert_eq!(first_offsets(&mut consumer).len(), 2);
-    let offsets = consumer.core.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets().unwrap();
     assert_eq!(offsets.member.as_ref().map(|identity| identity.member_id.clone()), consumer.member_id());
     let positions: Vec<_> = offsets
         .offsets
@@ -178,7 +185,7 @@ fn transaction_offsets_carry_member_and_positions() {
         .collect();
     assert_eq!(positions, [(0, Offset(10), Some(LeaderEpoch(0))), (1, Offset(10), Some(LeaderEpoch(0)))]);
     assert!(commit_error(offsets).is_none());
-    let before_close = consumer.core.transaction_offsets();
+    let before_close = consumer.core.transaction_offsets().unwrap();
     consumer.close().unwrap();
     assert!(matches!(commit_error(before_close), Some(Error::UnknownMemberId { .. })));
 }
@@ -219,7 +226,7 @@ fn rejoined_member_cannot_commit_lost_partitions() {
     assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
     let error = consumer.commit().unwrap_err();
     assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
-    let offsets = consumer.core.transaction_offsets();
+    let offsets = consumer.core.transaction_offsets().unwrap();
     consumer.core.commits.end_transaction();
     let result = fixture.node.groups().commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
     assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");

@@ -8,7 +8,9 @@ use super::{GroupCoordinator, GroupRequest, VerifiedAt};
 use crate::coordinator::client_timeout::with_client_timeout;
 use crate::directory::local_topics::{LocalTopics, Target};
 use crate::error::{Error, OtherError, Result};
-use crate::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, Reply};
+use crate::group::state_machine::{
+    ClassicReply, ClassicRequest, Command, GroupCoordinatorShard, GroupSummary, Reply, ResetId,
+};
 use crate::metadata::state_machine::OFFSETS_TOPIC;
 use crate::types::{Offset, ProducerId, TopicId};
 
@@ -58,13 +60,25 @@ impl ClientRequests<'_> {
         Ok(with_client_timeout(self.coordinator.runtime.executor(), reply))
     }
 
-    /// Estimates memory use by calling `estimate` with the group's shard, or with an empty one if that is not loaded.
-    /// The shard is mutable only so that `estimate` can fill its caches.
-    pub(crate) fn estimate<T>(self, group: &str, estimate: impl FnOnce(&mut GroupCoordinatorShard) -> T) -> T {
+    /// Calls `inspect` with the group's shard, or with an empty one if that is not loaded. The shard is mutable only so
+    /// that `inspect` can fill its caches.
+    pub(crate) fn inspect<T>(self, group: &str, inspect: impl FnOnce(&mut GroupCoordinatorShard) -> T) -> T {
         let mut context = self.coordinator.runtime.context_for(group).map(|context| context.lock());
         match context.as_mut().and_then(|context| context.inner.driver.shard_mut()) {
-            Some(shard) => estimate(shard),
-            None => estimate(&mut GroupCoordinatorShard::default()),
+            Some(shard) => inspect(shard),
+            None => inspect(&mut GroupCoordinatorShard::default()),
+        }
+    }
+
+    /// Returns an id that comes before those of the group's later resets, or `None` unless this node is ready to
+    /// coordinate the group.
+    pub(crate) fn reset_horizon(self, group: &str) -> Option<ResetId> {
+        let context = self.coordinator.runtime.context_for(group).map(|context| context.lock());
+        match context.as_ref().and_then(|context| context.inner.driver.shard()) {
+            Some(shard) => Some(shard.reset_horizon()),
+            None if self.coordinator.env.has_failover() => None,
+            // A standalone log loads its shards when it opens, except for the empty ones.
+            None => Some(ResetId::default()),
         }
     }
 

@@ -24,17 +24,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetUsage};
+use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetUsage, ResetId};
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::error::Unreadable;
+use crate::ids::PartitionId;
 use crate::protocol::{
     Format, ProcessDescription, TopicPartitions, record_structs, round_down_to_millis, split_version, structs,
 };
 use crate::state_machine::CoordinatorRecord;
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 type DecodeResult<T> = Result<T, Unreadable>;
 
@@ -85,6 +87,7 @@ record_structs! {
         topic_id: Option<TopicId> [tag 0],
         renewal: Option<RenewalValue> [tag 10000],
         grace: Option<GraceValue> [tag 10001],
+        last_reset: u64 [tag 10004],
     }
 
     struct RenewalValue {
@@ -122,9 +125,16 @@ record_structs! {
         member_epoch: i32,
         previous_member_epoch: i32,
         state: i8,
-        assigned: Vec<TopicPartitions>,
-        revoking: Vec<TopicPartitions>,
+        assigned: Vec<HeldPartitions>,
+        revoking: Vec<HeldPartitions>,
         reset: Vec<TopicPartitions> [tag 10000],
+    }
+
+    struct HeldPartitions {
+        topic_id: TopicId,
+        partitions: Vec<u32>,
+        /// The epoch at which the member received each of `partitions` (KIP-1251). The default is the member's epoch.
+        assignment_epochs: Option<Vec<i32>> [tag 0],
     }
 }
 
@@ -230,7 +240,9 @@ fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     // Only version 4 has tagged fields, and only version 1 has an expire timestamp.
-    let needs_tagged_fields = committed.topic_id.is_some() || committed.usage != OffsetUsage::default();
+    let needs_tagged_fields = committed.topic_id.is_some()
+        || committed.usage != OffsetUsage::default()
+        || committed.last_reset != ResetId::default();
     let version = if needs_tagged_fields {
         FLEXIBLE_OFFSET_VERSION
     } else if committed.expire_timestamp.is_some() {
@@ -251,6 +263,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
         topic_id: committed.topic_id,
         renewal: committed.usage.renewed_at.map(|renewed_at| RenewalValue { renewed_at }),
         grace: committed.usage.grace.map(|Grace { as_of, elapsed }| GraceValue { as_of, elapsed }),
+        last_reset: committed.last_reset.0,
     };
     OFFSET_FORMAT.encode_record(&stored, version)
 }
@@ -267,6 +280,7 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
             renewed_at: stored.renewal.map(|renewal| renewal.renewed_at),
             grace: stored.grace.map(|GraceValue { as_of, elapsed }| Grace { as_of, elapsed }),
         },
+        last_reset: ResetId(stored.last_reset),
     })
 }
 
@@ -344,8 +358,8 @@ fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
         member_epoch,
         previous_member_epoch: current.previous_epoch.to_i32(),
         state,
-        assigned: encode_partitions(&current.assigned),
-        revoking: encode_partitions(&current.revoking),
+        assigned: encode_held(&current.assigned, current),
+        revoking: encode_held(&current.revoking, current),
         reset: encode_partitions(&current.reset),
     };
     GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
@@ -362,10 +376,40 @@ fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
     let previous_epoch = Epoch(u32::try_from(stored.previous_member_epoch).unwrap_or(0));
     let phase =
         ReconciliationPhase::from_code(stored.state).ok_or_else(|| format!("unknown member state {}", stored.state))?;
-    let assigned = decode_partitions(&stored.assigned);
-    let revoking = decode_partitions(&stored.revoking).difference(&assigned);
+    let assigned: PartitionSet = stored.assigned.iter().flat_map(HeldPartitions::ids).collect();
+    let revoking: PartitionSet = stored.revoking.iter().flat_map(HeldPartitions::ids).collect();
+    let revoking = revoking.difference(&assigned);
     let reset = decode_partitions(&stored.reset).intersection(&revoking);
-    Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset })
+    let mut held_since = SortedMap::new();
+    for topic in stored.assigned.iter().chain(&stored.revoking) {
+        for (partition, &epoch) in topic.ids().zip(topic.assignment_epochs.iter().flatten()) {
+            if (0..stored.member_epoch).contains(&epoch) {
+                held_since.insert(partition, Epoch(epoch.cast_unsigned()));
+            }
+        }
+    }
+    Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset, held_since })
+}
+
+impl HeldPartitions {
+    fn ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.iter().map(|&index| PartitionId::new(self.topic_id, index))
+    }
+}
+
+/// Encodes some of the partitions that `current` holds.
+fn encode_held(partitions: &PartitionSet, current: &CurrentAssignment) -> Vec<HeldPartitions> {
+    let mut topics = Vec::new();
+    for (topic_id, indexes) in partitions.topics() {
+        let partitions = indexes.iter().copied().collect();
+        let mut topic = HeldPartitions { topic_id, partitions, assignment_epochs: None };
+        if topic.ids().any(|id| current.held_since.contains_key(&id)) {
+            let epochs = topic.ids().map(|id| current.assignment_epoch(id).unwrap_or_default().to_i32());
+            topic.assignment_epochs = Some(epochs.collect());
+        }
+        topics.push(topic);
+    }
+    topics
 }
 
 pub(crate) fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {

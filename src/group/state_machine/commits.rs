@@ -4,17 +4,21 @@
 //!
 //! An offset is *pending* while the transaction that commits it is open. A partition without one is *stable*.
 
+use std::cmp::Ordering;
+
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
-use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage};
+use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage, ResetId};
 use super::partition_set::PartitionSet;
 use super::protocol::{Epoch, MemberIdentity};
+use super::reconcile::CurrentAssignment;
 use super::state::{GroupCoordinatorShard, GroupEntry, TopicIds};
 use super::topics::TopicsSnapshot;
 use super::validation::check_group_id;
 use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, MembershipProblem, OtherError, Result};
-use crate::types::{Offset, TopicPartition, check_topic_name};
+use crate::ids::PartitionId;
+use crate::types::{Offset, ProducerId, TopicPartition, check_topic_name};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
 
@@ -28,38 +32,62 @@ pub(super) fn commit(
     now: ClockReading,
     group: &str,
     member: Option<&MemberIdentity>,
-    is_transactional: bool,
-    mut offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+    producer: Option<ProducerId>,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
 ) -> CommandResult {
     check_group_id(group)?;
     match state.transient.classic.get_mut(group) {
-        Some(classic) => classic.check_commit(member, is_transactional, state.transient.clock.elapsed())?,
+        Some(classic) => classic.check_commit(member, producer.is_some(), state.transient.clock.elapsed())?,
         None => match member {
-            Some(member) => check_member_epoch(group, state.group(group), member)?,
+            Some(member) => check_member_commit(state, group, member, &offsets)?,
             None => check_non_member_commit(group, state.group(group))?,
         },
     }
     check_offsets(group, &offsets)?;
-    // If an administrator has reset the offsets of partitions that this member still owns, its commit must not undo the
-    // reset. Drop the offsets of those partitions, and accept the rest.
-    if let Some(reset) = member.and_then(|member| reset_partitions(state, group, member)) {
-        let topics = known_topics(state, group)?;
-        let was_reset =
-            |name: &TopicPartition| topics.id(&name.topic).is_some_and(|id| reset.contains(id, name.partition));
-        offsets.retain(|(name, _)| !was_reset(name));
+    let partitions = state.reset_conflicts(group, member, producer, &offsets)?;
+    if !partitions.is_empty() {
+        return Err(Error::OffsetsReset { group: group.to_owned(), partitions: partitions.into_iter().collect() });
     }
-    Ok((commit_events(state, now, group, offsets), Reply::Done))
+    Ok((commit_events(state, now, group, offsets, Origin::Progress), Reply::Done))
 }
 
-/// Returns the partitions whose offsets were reset while `member` owned them, if it has yet to release any.
-fn reset_partitions<'a>(
-    state: &'a GroupCoordinatorShard,
-    group: &str,
-    member: &MemberIdentity,
-) -> Option<&'a PartitionSet> {
-    mutants::inject!(CLUSTER_COMMIT_UNDOES_RESET, return None);
-    let current = state.group(group)?.consumer_group.member(&member.member_id)?.current.as_ref()?;
-    if current.reset.is_empty() { None } else { Some(&current.reset) }
+impl GroupCoordinatorShard {
+    /// Returns the partitions in which a commit of `offsets` would store progress from before a reset. For a
+    /// transactional commit, that includes the offsets that `producer` has already added to its transaction.
+    pub(crate) fn reset_conflicts(
+        &self,
+        group: &str,
+        member: Option<&MemberIdentity>,
+        producer: Option<ProducerId>,
+        offsets: &[(TopicPartition, OffsetAndMetadata)],
+    ) -> Result<SortedSet<TopicPartition>> {
+        let mut conflicts = SortedSet::new();
+        mutants::inject!(CLUSTER_COMMIT_UNDOES_RESET, return Ok(conflicts));
+        let Some(entry) = self.group(group) else { return Ok(conflicts) };
+        let current = member.and_then(|member| entry.consumer_group.member(&member.member_id)?.current.as_ref());
+        for (name, offset) in offsets {
+            let has_missed_reset = offset.known_reset.is_some_and(|known| known < entry.offsets.last_reset(name));
+            let awaits_release = match current {
+                Some(current) if !current.reset.is_empty() => {
+                    let topic_id = known_topics(self, group)?.id(&name.topic);
+                    topic_id.is_some_and(|id| current.reset.contains(id, name.partition))
+                }
+                _ => false,
+            };
+            if has_missed_reset || awaits_release {
+                conflicts.insert(name.clone());
+            }
+        }
+        if let Some(producer) = producer {
+            conflicts.extend(entry.offsets.reset_while_pending(producer).cloned());
+        }
+        Ok(conflicts)
+    }
+
+    /// Returns an id that comes before those of all later resets.
+    pub(crate) const fn reset_horizon(&self) -> ResetId {
+        ResetId(self.changes_end().0)
+    }
 }
 
 /// Returns the topic metadata. Fails if the coordinator has not received any since it was loaded.
@@ -86,7 +114,7 @@ pub(super) fn create_group(
     }
     // This record keeps the group in existence even if its topics do not exist yet, or are deleted.
     let mut events = vec![Event::GroupEpoch { group: group.to_owned(), epoch: Some(Epoch::default().next()) }];
-    events.extend(commit_events(state, now, group, offsets));
+    events.extend(commit_events(state, now, group, offsets, Origin::Progress));
     Ok((events, Reply::Done))
 }
 
@@ -106,7 +134,7 @@ pub(super) fn initialize_offsets(
     if let Some(entry) = state.group(group) {
         offsets.retain(|(partition, _)| !has_offset(state, entry, partition));
     }
-    Ok((commit_events(state, now, group, offsets), Reply::Done))
+    Ok((commit_events(state, now, group, offsets, Origin::Progress), Reply::Done))
 }
 
 /// Returns whether the group has a pending offset for `partition`, or a committed one at which a consumer would start.
@@ -130,7 +158,7 @@ pub(super) fn reset(
     check_group_id(group)?;
     check_empty(state, group)?;
     check_offsets(group, &offsets)?;
-    Ok((commit_events(state, now, group, offsets), Reply::Done))
+    Ok((commit_events(state, now, group, offsets, Origin::Reset), Reply::Done))
 }
 
 /// Overwrites the offsets of a group that may have members, and makes the members revoke the affected partitions. The
@@ -161,7 +189,7 @@ pub(super) fn reset_running(
         let member_id = member_id.clone();
         events.push(Event::CurrentAssignment { group: group.to_owned(), member_id, current: Some(next) });
     }
-    events.extend(commit_events(state, now, group, offsets));
+    events.extend(commit_events(state, now, group, offsets, Origin::Reset));
     Ok((events, Reply::Done))
 }
 
@@ -201,7 +229,7 @@ pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: 
     if let Some(entry) = state.group(group)
         && !entry.consumer_group.has_no_records()
     {
-        check_member_epoch(group, Some(entry), member)?;
+        check_member_epoch(group, Some(entry), member, |_| false)?;
     }
     Ok((Vec::new(), Reply::Done))
 }
@@ -254,11 +282,19 @@ pub(super) fn offset_tombstone(group: &str, partition: &TopicPartition) -> Event
     Event::OffsetCommit { group: group.to_owned(), partition: partition.clone(), committed: None }
 }
 
+/// Why offsets are stored.
+#[derive(Clone, Copy)]
+enum Origin {
+    Progress,
+    Reset,
+}
+
 fn commit_events(
     state: &GroupCoordinatorShard,
     now: ClockReading,
     group: &str,
     offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+    origin: Origin,
 ) -> Vec<Event> {
     // If offsets can expire, store the commit as a use of the offset, from which its retention period counts.
     let usage = match state.transient.config.offsets_retention {
@@ -269,9 +305,14 @@ fn commit_events(
     for (partition, offset) in offsets {
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
-        let offset = OffsetAndMetadata { leader_epoch, ..offset };
+        let offset = OffsetAndMetadata { leader_epoch, known_reset: None, ..offset };
+        let previous_reset = state.group(group).map_or_default(|entry| entry.offsets.last_reset(&partition));
+        let last_reset = match origin {
+            Origin::Progress => previous_reset,
+            Origin::Reset => previous_reset.max(state.reset_horizon()).next(),
+        };
         let topic_id = state.stored_topic_id(&partition.topic);
-        let committed = OffsetCommit { usage, ..OffsetCommit::new(offset, now.wall, topic_id) };
+        let committed = OffsetCommit { usage, last_reset, ..OffsetCommit::new(offset, now.wall, topic_id) };
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }
     events
@@ -289,19 +330,46 @@ fn check_non_member_commit(group: &str, entry: Option<&GroupEntry>) -> Result<()
     Ok(())
 }
 
-/// Checks that `identity` is that of a member at its current epoch.
-fn check_member_epoch(group: &str, entry: Option<&GroupEntry>, identity: &MemberIdentity) -> Result<()> {
+/// Checks that `identity` is that of a member that may commit `offsets`.
+///
+/// A member learns its new epoch only from a heartbeat, so a commit that crosses one has the earlier epoch. That commit
+/// is valid if the member has had each of its partitions ever since (KIP-1251).
+fn check_member_commit(
+    state: &GroupCoordinatorShard,
+    group: &str,
+    identity: &MemberIdentity,
+    offsets: &[(TopicPartition, OffsetAndMetadata)],
+) -> Result<()> {
+    let has_kept_partitions = |current: &CurrentAssignment| {
+        offsets.iter().all(|(name, _)| {
+            let Some(topic_id) = state.current_topic_id(&name.topic) else { return false };
+            let assigned_at = current.assignment_epoch(PartitionId::new(topic_id, name.partition));
+            assigned_at.is_some_and(|epoch| epoch <= identity.epoch)
+        })
+    };
+    check_member_epoch(group, state.group(group), identity, has_kept_partitions)
+}
+
+/// Checks that `identity` is that of a member at its current epoch, or at an earlier one if `accepts_earlier` allows it.
+fn check_member_epoch(
+    group: &str,
+    entry: Option<&GroupEntry>,
+    identity: &MemberIdentity,
+    accepts_earlier: impl FnOnce(&CurrentAssignment) -> bool,
+) -> Result<()> {
     let MemberIdentity { member_id, instance_id, epoch } = identity;
     let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
     mutants::inject!(FENCED_MEMBER_COMMITS, return Ok(()));
     let member = unfenced_member(group, member_id, instance_id.as_deref(), &entry.consumer_group)?;
-    match member.current.as_ref().and_then(super::CurrentAssignment::epoch) {
-        None => Err(unknown_member_error(group, member_id)),
-        Some(current) if current == *epoch => Ok(()),
-        Some(current) if *epoch < current => {
+    let Some(current) = &member.current else { return Err(unknown_member_error(group, member_id)) };
+    let Some(current_epoch) = current.epoch() else { return Err(unknown_member_error(group, member_id)) };
+    match epoch.cmp(&current_epoch) {
+        Ordering::Equal => Ok(()),
+        Ordering::Less if accepts_earlier(current) => Ok(()),
+        Ordering::Less => {
             Err(Error::StaleMemberEpoch { group: group.to_owned(), member: member_id.clone(), epoch: epoch.0 })
         }
-        Some(_) => Err(fenced_epoch_error(group, member_id, *epoch)),
+        Ordering::Greater => Err(fenced_epoch_error(group, member_id, *epoch)),
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
             Ok((Vec::new(), Reply::Partitions(partitions.unwrap_or_default())))
         }
         Command::CommitOffsets { group, member, offsets, producer } => {
-            commits::commit(state, now, &group, member.as_ref(), producer.is_some(), offsets)
+            commits::commit(state, now, &group, member.as_ref(), producer.map(|producer| producer.id), offsets)
         }
         // An open consumer periodically fetches no partitions, as a *keep-alive* for its group's offsets. If the group
         // has no members, the offsets would otherwise expire, so the coordinator writes the older ones again.

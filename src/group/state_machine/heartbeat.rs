@@ -24,8 +24,8 @@ use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::member_size::member_bytes;
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, PatternScope,
-    ReconciliationPhase, Revocation, Subscription,
+    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, PatternScope, Revocation,
+    Subscription,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;
@@ -468,10 +468,7 @@ fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &Heartbe
         let reserved = CurrentAssignment {
             presence: Presence::TemporarilyLeft,
             previous_epoch,
-            phase: ReconciliationPhase::Stable,
-            assigned: current.assigned.clone(),
-            revoking: PartitionSet::default(),
-            reset: PartitionSet::default(),
+            ..CurrentAssignment::initial(current.assigned.clone())
         };
         staged.push(Event::CurrentAssignment {
             group: group.clone(),
@@ -509,8 +506,7 @@ fn finish_heartbeat(
         // deadline must not precede the session deadline.
         let deadline = timers.session_deadline.max(elapsed + rebalance_timeout);
         let is_revoking = member.is_some_and(ConsumerGroupMember::is_revoking);
-        // The member gets a new rebalance timeout if its assignment has changed, or if it is `Draining`: it has polled,
-        // but is still finishing the records of a revoked partition.
+        // The member gets a new rebalance timeout if its assignment has changed, or if it asks for more time.
         let restarts_deadline = update.assignment_changed || report.revocation == Revocation::Draining;
         if !is_revoking {
             timers.revocation_deadline = None;

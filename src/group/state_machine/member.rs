@@ -91,8 +91,6 @@ pub(crate) struct PendingRevocation {
     pub(crate) partitions: PartitionSet,
     /// The partitions whose offsets were reset, so that their unfinished records no longer matter.
     pub(crate) reset: PartitionSet,
-    /// The time until the group removes the member for not revoking. A later heartbeat can extend it.
-    pub(crate) time_left: Duration,
 }
 
 /// Whether the coordinator's responses are known to reach a member.
@@ -157,6 +155,8 @@ pub(crate) struct MemberStateMachine {
     clock: SteppedClock,
     /// Time of the last poll, on `clock`.
     last_poll: Duration,
+    /// How many times `max_poll_interval` the consumer has for the records of its last poll.
+    poll_intervals: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -194,9 +194,13 @@ impl Lease {
         }
     }
 
-    fn is_valid(self, now: MonotonicTime) -> bool {
+    const fn end(self) -> MonotonicTime {
         let (Self::UntilSessionTimeout(end) | Self::UntilRevocationTimeout(end)) = self;
-        now < end
+        end
+    }
+
+    fn is_valid(self, now: MonotonicTime) -> bool {
+        now < self.end()
     }
 }
 
@@ -234,6 +238,7 @@ impl MemberStateMachine {
             next_heartbeat: now,
             clock: SteppedClock::new(now),
             last_poll: Duration::ZERO,
+            poll_intervals: 1,
         }
     }
 
@@ -334,10 +339,26 @@ impl MemberStateMachine {
         self.on_poll(now, &owned)
     }
 
-    /// Gives the consumer another `max_poll_interval` from `now`, unless it has already left the group.
-    pub(crate) fn restart_poll_timer(&mut self, now: MonotonicTime) {
-        self.check_timeouts(now);
-        self.last_poll = self.clock.elapsed();
+    /// Gives the consumer `intervals` times `max_poll_interval` for the records of its current poll. A revocation gets
+    /// that much time too.
+    pub(crate) const fn extend_poll(&mut self, intervals: u32) {
+        self.poll_intervals = intervals;
+    }
+
+    /// Revokes `partitions`, because the coordinator has rejected a commit after a reset of their offsets. The response
+    /// to the next heartbeat would say the same.
+    pub(crate) fn revoke_after_reset(&mut self, now: MonotonicTime, partitions: &PartitionSet) {
+        self.offered = self.offered.difference(partitions);
+        self.reset = self.reset.union(partitions);
+        self.has_pending_changes = self.owned != self.offered;
+        // A response that is in flight may be from before the reset.
+        self.restart_heartbeat(now);
+    }
+
+    /// Abandons any heartbeat in flight, and makes the next one due.
+    fn restart_heartbeat(&mut self, now: MonotonicTime) {
+        self.next_heartbeat = now;
+        self.in_flight = None;
     }
 
     /// Records a poll and applies pending assignment changes. Revokes only the partitions in `ready_to_revoke`, which
@@ -346,7 +367,9 @@ impl MemberStateMachine {
     ///
     /// After an error the member owns nothing. A failed member stays failed until [`Self::subscribe`] is called.
     pub(crate) fn on_poll(&mut self, now: MonotonicTime, ready_to_revoke: &PartitionSet) -> Result<AssignmentChanges> {
-        self.restart_poll_timer(now);
+        self.check_timeouts(now);
+        self.last_poll = self.clock.elapsed();
+        self.poll_intervals = 1;
         let lost = std::mem::take(&mut self.lost);
         match &self.state {
             State::Failed(error) | State::Closed(error) => return Err(error.clone()),
@@ -354,12 +377,16 @@ impl MemberStateMachine {
             State::Joining | State::Joined(_) => {}
         }
         let AssignmentChanges { revoked, assigned, .. } = self.assignment_diff(now);
-        self.revocation = if revoked.is_subset(ready_to_revoke) { Revocation::OneByOne } else { Revocation::Draining };
+        let revocation = if revoked.is_subset(ready_to_revoke) { Revocation::OneByOne } else { Revocation::Draining };
+        if revocation == Revocation::Draining && self.revocation != Revocation::Draining {
+            // Ask for more time at once, because a slow handler may have used up most of the rebalance timeout.
+            self.expedite_heartbeat(now);
+        }
+        self.revocation = revocation;
         let revoked = revoked.intersection(ready_to_revoke);
-        // Report a revocation at once, and abandon any heartbeat in flight, which still lists the partitions as owned.
+        // Report a revocation at once. A heartbeat in flight still lists the partitions as owned.
         if !revoked.is_empty() {
-            self.next_heartbeat = now;
-            self.in_flight = None;
+            self.restart_heartbeat(now);
         }
         if !revoked.is_empty() || !assigned.is_empty() {
             self.owned = self.owned.difference(&revoked).union(&assigned);
@@ -410,15 +437,22 @@ impl MemberStateMachine {
     }
 
     /// Returns the partitions that a poll at `now` would revoke, or `None` if there are none.
-    pub(crate) fn pending_revocation(&mut self, now: MonotonicTime) -> Option<PendingRevocation> {
+    pub(crate) fn pending_revocation(&self, now: MonotonicTime) -> Option<PendingRevocation> {
         let partitions = self.assignment_diff(now).revoked;
         if partitions.is_empty() {
             return None;
         }
-        self.clock.step(now);
-        let elapsed = self.clock.elapsed();
-        let time_left = self.revocation_deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(elapsed));
-        Some(PendingRevocation { partitions, reset: self.reset.clone(), time_left })
+        Some(PendingRevocation { partitions, reset: self.reset.clone() })
+    }
+
+    /// Returns the time at which [`Self::readable`] starts to return `None`, or `None` if the member has lost its
+    /// partitions or has not joined.
+    pub(crate) fn lease_end(&self) -> Option<MonotonicTime> {
+        if self.lost.is_empty() { self.lease.map(Lease::end) } else { None }
+    }
+
+    pub(crate) const fn is_closed(&self) -> bool {
+        matches!(self.state, State::Closed(_))
     }
 
     /// Returns the fatal error that ended the membership, if any.
@@ -437,8 +471,7 @@ impl MemberStateMachine {
     /// Replaces the subscription and schedules an immediate heartbeat. A failed member rejoins.
     pub(crate) fn subscribe(&mut self, now: MonotonicTime, subscription: Subscription) {
         self.config.details.subscription = subscription;
-        self.next_heartbeat = now;
-        self.in_flight = None;
+        self.restart_heartbeat(now);
         if let State::Failed(_) = self.state {
             self.rejoin(now);
         }
@@ -476,7 +509,7 @@ impl MemberStateMachine {
             return;
         }
         let time_since_poll = self.clock.elapsed().saturating_sub(self.last_poll);
-        if time_since_poll > self.config.max_poll_interval {
+        if time_since_poll > self.config.max_poll_interval.saturating_mul(self.poll_intervals) {
             self.queue_leave(HeartbeatIntent::LeaveTemporarily);
             self.mark_partitions_lost();
             self.state = State::Stale;
@@ -519,6 +552,8 @@ impl MemberStateMachine {
             HeartbeatIntent::Join | HeartbeatIntent::KeepAlive(_) => self.owned.union(&self.offered),
             HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily => PartitionSet::default(),
         };
+        // The coordinator's rebalance timeout is one interval. During a longer poll, only the poll's own limit applies.
+        let revocation = if self.poll_intervals > 1 { Revocation::Draining } else { self.revocation };
         HeartbeatRequest {
             group: self.config.group.clone(),
             member_id: self.id.clone(),
@@ -528,7 +563,7 @@ impl MemberStateMachine {
                 sequence: self.sequence,
                 last_incarnation: self.last_incarnation,
                 owned,
-                revocation: self.revocation,
+                revocation,
             },
         }
     }

@@ -63,15 +63,24 @@
 //!
 //! # Offsets
 //!
-//! A commit must carry the member's current epoch. Non-members can commit only while the group is empty. Transactional
+//! A commit takes effect whole, or fails. It carries the member's current epoch, or an earlier one at which the member
+//! already had each of the partitions (KIP-1251). Non-members can commit only while the group is empty. Transactional
 //! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
 //! rebalance, or while the group has pending transactional offsets.
 //!
-//! [`Command::ResetRunningGroup`] stores new offsets, and revokes their partitions in the same batch. Suppose that it
-//! resets a partition to offset 0 while the owner is at offset 500. Until the owner has released the partition, the
-//! coordinator ignores its commits of offset 500. The release advances the owner's epoch, so a commit that arrives even
-//! later is rejected. If a transaction has a pending commit of offset 500, that record precedes the reset in the log,
-//! and so cannot replace offset 0 either.
+//! # Resets
+//!
+//! After a reset, only progress from the new offset can be committed. Suppose that a partition is reset to offset 0
+//! while its consumer is at offset 500. Each of these rules rejects a commit of offset 500:
+//!
+//! - [`Command::ResetRunningGroup`] revokes the partition in the same batch. Until the owner has released it, the
+//!   owner's commits for it fail. The release advances the owner's epoch, so a commit that arrives later fails too.
+//! - Each offset is stored with the [`ResetId`] of its latest reset, and a commit can name the one that its sender
+//!   knows. This stops a consumer that is not a member.
+//! - If a transaction already has a pending offset of 500, its further commits fail. That offset precedes the reset in
+//!   the log, so it cannot replace offset 0 even if the transaction commits.
+//!
+//! # Deleted topics
 //!
 //! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
 //! ignored and deleted if the topic now has another id. A coordinator's metadata is never older than that of the
@@ -143,7 +152,7 @@ pub(crate) use expire::{MAX_GRACE_PERIOD, MAX_KEEP_ALIVE_AGE};
 pub(crate) use member::{
     AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine, PendingRevocation,
 };
-pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
+pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit, ResetId};
 pub(crate) use partition_set::PartitionSet;
 pub(crate) use process::{NodeProcess, Restart};
 pub use protocol::{Assignor, GroupProtocol, GroupState};

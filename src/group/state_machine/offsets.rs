@@ -25,15 +25,32 @@ pub(crate) struct OffsetAndMetadata {
     /// Set if a Kafka client committed a negative offset. `offset` is then zero. Kafka clients read the commit back as
     /// it was, and for all other readers the partition has no committed offset.
     pub(crate) negative_offset: Option<i64>,
+    /// The latest reset of the partition that the sender of a commit knows. The commit fails if there was a later one.
+    /// `None` makes the commit unconditional. This field is not stored.
+    pub(crate) known_reset: Option<ResetId>,
+}
+
+/// Orders the resets of a partition's committed offset. The default comes before all resets.
+///
+/// An id is above the offsets of the coordinator's earlier records, so it also tells whether the reset came after a
+/// given state of the coordinator.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ResetId(pub(crate) u64);
+
+impl ResetId {
+    pub(super) const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
 }
 
 impl OffsetAndMetadata {
     /// Converts from Kafka's representation, in which `offset` can be negative.
     pub(crate) fn from_kafka(offset: i64, leader_epoch: Option<LeaderEpoch>, metadata: String) -> Self {
-        match Offset::from_i64(offset) {
-            Some(offset) => Self { offset, leader_epoch, metadata, negative_offset: None },
-            None => Self { offset: Offset::ZERO, leader_epoch, metadata, negative_offset: Some(offset) },
-        }
+        let (offset, negative_offset) = match Offset::from_i64(offset) {
+            Some(offset) => (offset, None),
+            None => (Offset::ZERO, Some(offset)),
+        };
+        Self { offset, leader_epoch, metadata, negative_offset, known_reset: None }
     }
 
     /// Returns the offset in Kafka's representation.
@@ -57,11 +74,14 @@ pub(crate) struct OffsetCommit {
     /// offsets of a topic that was deleted and recreated.
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) usage: OffsetUsage,
+    /// The latest reset of the partition, up to and including this commit.
+    pub(crate) last_reset: ResetId,
 }
 
 impl OffsetCommit {
     pub(crate) fn new(value: OffsetAndMetadata, commit_timestamp: Timestamp, topic_id: Option<TopicId>) -> Self {
-        Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage: OffsetUsage::default() }
+        let usage = OffsetUsage::default();
+        Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage, last_reset: ResetId::default() }
     }
 
     /// Returns the time from which the offset's retention period counts: its latest renewal, or else its commit.
@@ -162,6 +182,17 @@ impl OffsetStore {
 
     pub(super) fn has_pending_from(&self, producer: ProducerId) -> bool {
         self.pending.contains_key(&producer)
+    }
+
+    pub(super) fn last_reset(&self, partition: &TopicPartition) -> ResetId {
+        self.get(partition).map_or_default(|committed| committed.last_reset)
+    }
+
+    /// Returns the partitions that were reset after `producer` stored its pending offsets for them.
+    pub(super) fn reset_while_pending(&self, producer: ProducerId) -> impl Iterator<Item = &TopicPartition> {
+        let pending = self.pending.get(&producer).into_iter().flatten();
+        let outdated = pending.filter(|(partition, entry)| entry.committed.last_reset < self.last_reset(partition));
+        outdated.map(|(partition, _)| partition)
     }
 
     /// Returns whether an open transaction has a pending offset for `partition`.

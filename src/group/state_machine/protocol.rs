@@ -184,8 +184,9 @@ pub(crate) enum Revocation {
     /// The member releases each revoked partition as soon as it has finished that partition's records.
     #[default]
     OneByOne,
-    /// Like `OneByOne`, but the member's last poll has kept a revoked partition whose records are unfinished. The
-    /// consumer limits that wait itself, so the coordinator restarts the member's rebalance timeout.
+    /// Like `OneByOne`, but the member needs more time: its last poll has kept a revoked partition whose records are
+    /// unfinished, or was larger than usual. The consumer limits that wait itself, so the coordinator restarts the
+    /// member's rebalance timeout.
     Draining,
     /// The member is a Kafka client, which releases all revoked partitions together.
     AllAtOnce,
@@ -234,6 +235,9 @@ pub(crate) struct TransactionOffsets {
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
     pub(crate) topic_ids: Vec<TopicId>,
+    /// Whether the transaction already has offsets. The coordinator must then check that none of them was reset, even if
+    /// `offsets` is empty.
+    pub(crate) has_earlier_offsets: bool,
 }
 
 /// The group member from which [`TransactionOffsets`] were taken.

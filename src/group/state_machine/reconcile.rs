@@ -25,6 +25,8 @@ use std::time::Duration;
 
 use super::partition_set::PartitionSet;
 use super::protocol::{Epoch, ReconciliationPhase, Revocation};
+use crate::ids::PartitionId;
+use crate::util::collections::SortedMap;
 use crate::util::mutants;
 
 /// A member's persisted epoch and current assignment.
@@ -38,8 +40,10 @@ pub(crate) struct CurrentAssignment {
     pub(crate) assigned: PartitionSet,
     /// Partitions pending revocation, which the member still owns.
     pub(crate) revoking: PartitionSet,
-    /// Those of `revoking` whose offsets were reset while the member owned them. Its commits for them are ignored.
+    /// Those of `revoking` whose offsets were reset while the member owned them. Its commits for them fail.
     pub(crate) reset: PartitionSet,
+    /// The epoch at which the member received each partition that it has held since before its current epoch.
+    pub(crate) held_since: SortedMap<PartitionId, Epoch>,
 }
 
 /// Whether a member is active or has left temporarily.
@@ -91,6 +95,7 @@ impl CurrentAssignment {
             assigned,
             revoking: PartitionSet::default(),
             reset: PartitionSet::default(),
+            held_since: SortedMap::new(),
         }
     }
 
@@ -105,6 +110,30 @@ impl CurrentAssignment {
     /// Returns the partitions that are assigned or pending revocation.
     pub(super) fn held(&self) -> PartitionSet {
         self.assigned.union(&self.revoking)
+    }
+
+    /// Returns the epoch at which the member received `partition`, or `None` if it does not hold the partition.
+    pub(super) fn assignment_epoch(&self, partition: PartitionId) -> Option<Epoch> {
+        let PartitionId { topic_id, index } = partition;
+        if !self.assigned.contains(topic_id, index) && !self.revoking.contains(topic_id, index) {
+            return None;
+        }
+        self.held_since.get(&partition).copied().or(self.epoch())
+    }
+
+    /// Returns [`Self::held_since`] for a step to `next_epoch`, in which the member keeps the partitions `kept`.
+    fn held_since_after_step(&self, kept: &PartitionSet, next_epoch: Epoch) -> SortedMap<PartitionId, Epoch> {
+        let mut held_since = SortedMap::new();
+        for partition in kept.iter() {
+            // A joining member has epoch 0. It receives the partitions that it inherits at its first real epoch.
+            if let Some(epoch) = self.assignment_epoch(partition)
+                && Epoch(0) < epoch
+                && epoch < next_epoch
+            {
+                held_since.insert(partition, epoch);
+            }
+        }
+        held_since
     }
 
     /// Returns whether any of `partitions` is assigned or pending revocation.
@@ -130,6 +159,7 @@ impl CurrentAssignment {
             assigned: self.assigned.difference(&affected),
             revoking: self.revoking.union(&affected),
             reset: self.reset.union(&affected),
+            held_since: self.held_since.clone(),
         })
     }
 
@@ -193,6 +223,7 @@ impl CurrentAssignment {
             phase,
             assigned: retained.union(&granted),
             reset: self.reset.intersection(&revoking),
+            held_since: self.held_since_after_step(&retained.union(&revoking), next_epoch),
             revoking,
         };
         // `previous_epoch` is not compared, because a step that changes nothing else must keep the old value.

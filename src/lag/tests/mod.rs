@@ -92,6 +92,7 @@ impl Fixture {
             leader_epoch: None,
             metadata: String::new(),
             negative_offset: None,
+            known_reset: None,
         };
         self.node
             .groups()
@@ -105,6 +106,7 @@ impl Fixture {
             leader_epoch: Some(epoch),
             metadata: String::new(),
             negative_offset: None,
+            known_reset: None,
         };
         self.node
             .groups()
@@ -123,8 +125,13 @@ impl Fixture {
         self.storage.fail_when(move |operation| {
             (operation.kind == OperationKind::Sync && is_offsets_topic(&operation.path)).then_some(Fault::SyncFailure)
         });
-        let committed =
-            OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new(), negative_offset: None };
+        let committed = OffsetAndMetadata {
+            offset: Offset(0),
+            leader_epoch: None,
+            metadata: String::new(),
+            negative_offset: None,
+            known_reset: None,
+        };
         let result = self.node.groups().commit_offsets(
             group,
             None,

@@ -119,6 +119,7 @@ fn offset_entry(offset: u64) -> OffsetAndMetadata {
         leader_epoch: Some(LeaderEpoch(0)),
         metadata: "here".to_owned(),
         negative_offset: None,
+        known_reset: None,
     }
 }
 

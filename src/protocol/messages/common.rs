@@ -37,5 +37,7 @@ structs! {
         committed_offset: i64,
         committed_leader_epoch: Option<LeaderEpoch> [versions 6..=i16::MAX],
         committed_metadata: Option<String>,
+        /// The latest reset of the partition that the sender knows. The commit fails if there was a later one.
+        known_reset: Option<u64> [tag 10000],
     }
 }

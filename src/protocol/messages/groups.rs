@@ -259,5 +259,7 @@ structs! {
         metadata: Option<String>,
         error: Option<Error>,
         commit_timestamp: Timestamp [tag 10000],
+        /// The latest reset of the partition, or 0.
+        last_reset: u64 [tag 10002],
     }
 }

@@ -91,6 +91,7 @@ structs! {
         committed_offset: i64,
         committed_leader_epoch: Option<LeaderEpoch> [versions 2..=5],
         committed_metadata: Option<String>,
+        known_reset: Option<u64> [tag 10000],
     }
 
     struct TxnOffsetCommitResponse {
@@ -173,6 +174,7 @@ macro_rules! convert_topic {
                     committed_offset: partition.committed_offset,
                     committed_leader_epoch: partition.committed_leader_epoch,
                     committed_metadata: partition.committed_metadata,
+                    known_reset: partition.known_reset,
                 };
                 Self { name, partitions: partitions.into_iter().map(convert).collect(), topic_id }
             }

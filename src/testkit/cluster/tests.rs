@@ -80,7 +80,13 @@ impl Member {
 }
 
 fn commit_command(group: &str, index: u32, offset: Offset, producer: Option<ProducerIdentity>) -> Command {
-    let offset = OffsetAndMetadata { offset, leader_epoch: None, metadata: String::new(), negative_offset: None };
+    let offset = OffsetAndMetadata {
+        offset,
+        leader_epoch: None,
+        metadata: String::new(),
+        negative_offset: None,
+        known_reset: None,
+    };
     let offsets = vec![(TopicPartition::from((TOPIC, index)), offset)];
     Command::CommitOffsets { group: group.to_owned(), member: None, offsets, producer }
 }

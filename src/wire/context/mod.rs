@@ -9,6 +9,7 @@
 
 pub(super) mod audit;
 pub(super) mod blocking_calls;
+mod known_resets;
 pub(super) mod offset_connections;
 mod patterns;
 pub(super) mod quotas;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use self::audit::AuditLimits;
 use self::blocking_calls::BlockingCalls;
+use self::known_resets::KnownResets;
 use self::offset_connections::OffsetConnections;
 use self::patterns::CachedMatches;
 use self::quotas::{Quota, QuotaType, QuotaUsage};
@@ -114,6 +116,7 @@ pub(super) struct Session {
     /// The latest result of [`RequestContext::match_pattern`].
     pub(super) cached_matches: Arc<Mutex<Option<CachedMatches>>>,
     pub(super) producer: Arc<Mutex<Option<TopicProducer>>>,
+    pub(super) known_resets: Arc<Mutex<KnownResets>>,
 }
 
 impl Session {

@@ -219,8 +219,8 @@ impl Item {
                 let small_segments = state.sealed_segment_sizes().filter(|size| *size <= MAX_SMALL_SEGMENT_BYTES);
                 Some(SEGMENT_BYTES * small_segments.count())
             }
-            Self::Offsets(group) => groups.estimate(group, |shard| shard.offsets_bytes(group)),
-            Self::Members(group) => groups.estimate(group, |shard| shard.members_bytes(group)),
+            Self::Offsets(group) => groups.inspect(group, |shard| shard.offsets_bytes(group)),
+            Self::Members(group) => groups.inspect(group, |shard| shard.members_bytes(group)),
             Self::TransactionalId(id) => matches!(node.txn_client().admin().describe(id), Ok(Some(_))).then_some(0),
             Self::Producer(topic, index, producer) => {
                 let topic = node.local_topics().get_by_id(*topic).ok()?;

@@ -58,7 +58,7 @@ fn reserve_growth(
     group: &str,
     estimate: impl FnOnce(&mut GroupCoordinatorShard) -> usize,
 ) -> Result<()> {
-    let growth = context.node().groups().local_coordinator().for_clients().estimate(group, estimate);
+    let growth = context.node().groups().local_coordinator().for_clients().inspect(group, estimate);
     if growth == 0 { Ok(()) } else { context.reserve_state(item(group.to_owned()), growth) }
 }
 

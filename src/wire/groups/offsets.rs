@@ -83,6 +83,32 @@ impl Commit {
         commit
     }
 
+    /// Removes the offsets that are from before a reset, and reports an error for their partitions. An application may
+    /// keep sending such an offset, which must not stop the commits of its other partitions.
+    fn reject_outdated(&mut self, context: &RequestContext, group: &str, member: Option<&MemberIdentity>) {
+        if self.offsets.is_empty() {
+            return;
+        }
+        let coordinator = context.node().groups().local_coordinator().for_clients();
+        let mut known_resets = context.session.known_resets.lock();
+        known_resets.use_group(group, || coordinator.reset_horizon(group));
+        known_resets.annotate(group, member.is_some(), &mut self.offsets);
+        drop(known_resets);
+        let conflicts = coordinator.inspect(group, |shard| shard.reset_conflicts(group, member, None, &self.offsets));
+        // If this check fails, so does the same check in the commit, which reports the error.
+        let Some(conflicts) = conflicts.ok().filter(|conflicts| !conflicts.is_empty()) else { return };
+        let entries = std::mem::take(&mut self.offsets).into_iter().zip(std::mem::take(&mut self.topic_ids));
+        (self.offsets, self.topic_ids) = entries.filter(|((partition, _), _)| !conflicts.contains(partition)).unzip();
+        for TopicErrors { name, partitions } in &mut self.results {
+            for result in partitions.iter_mut().filter(|result| result.error.is_none()) {
+                if conflicts.contains(&TopicPartition::from((name.as_str(), result.partition_index))) {
+                    // After `STALE_MEMBER_EPOCH`, Java would retry its last commit instead of releasing the partition.
+                    result.error = Some(codes::UNKNOWN_MEMBER_ID);
+                }
+            }
+        }
+    }
+
     /// Counts the offsets against the user's limit on stored state. If they do not fit, removes them, and reports the
     /// error for their partitions. Only a transactional commit has a `producer`.
     fn reserve(&mut self, context: &RequestContext, group: &str, producer: Option<ProducerIdentity>) {
@@ -128,7 +154,11 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_commit(&context, &group, request.retention_time);
     let mut commit = Commit::check(&context, &access, topics);
+    // A client that is not a member of the group, such as an admin client, sends a negative generation.
+    let epoch = request.generation_id_or_member_epoch.and_then(non_negative);
+    let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
     commit.reserve(&context, &group, /* producer */ None);
+    commit.reject_outdated(&context, &group, member.as_ref());
     let Commit { offsets, topic_ids, mut results } = commit;
     let coordinator = context.node().groups().local_coordinator().for_clients();
     let sizes = offsets.iter().map(|(partition, offset)| group.len() + partition.topic.len() + offset.metadata.len());
@@ -137,9 +167,6 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let submitted = if offsets.is_empty() {
         None
     } else {
-        // A client that is not a member of the group, such as an admin client, sends a negative generation.
-        let epoch = request.generation_id_or_member_epoch.and_then(non_negative);
-        let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
         Some(coordinator.commit(command, topic_ids))
     };
@@ -368,7 +395,10 @@ async fn read_offsets(
     }
     let selects_all = partitions.is_none();
     let command = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable: false };
+    let coordinator = context.node().groups().local_coordinator().for_clients();
+    context.session.known_resets.lock().use_group(group, || coordinator.reset_horizon(group));
     let committed = execute(context, command).await?.into_all_offsets()?;
+    context.session.known_resets.lock().record_fetch(group, &committed);
 
     let mut offsets = FetchedOffsets::new();
     for (TopicPartition { topic, partition }, commit) in committed {

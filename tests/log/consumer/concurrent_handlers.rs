@@ -12,6 +12,7 @@ use taffrail::{Consumer, Error, Log, Offset, Record, TopicConfig};
 
 use super::processing::{committed, drain_pending};
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::RecordingListener;
 
 local_and_remote!(
     one_record_of_a_key_is_pending_at_a_time,
@@ -40,6 +41,7 @@ local_and_remote!(
     handover_gives_up_before_the_member_is_removed,
     stuck_partition_does_not_stop_those_that_move_with_it,
     handover_does_not_wait_for_a_deleted_topic,
+    recreated_topic_is_assigned_after_the_deleted_one_is_revoked,
     slow_handover_repeats_nothing,
     record_of_a_removed_member_is_lost,
     graceful_stop_repeats_nothing,
@@ -503,6 +505,21 @@ fn handover_does_not_wait_for_a_deleted_topic(mode: Mode) {
     fixture.create_topic("t", 1);
     send(&fixture, 0, "b");
     assert_eq!(finish_all_but_x(&fixture, &mut consumer, 15), [0]);
+}
+
+fn recreated_topic_is_assigned_after_the_deleted_one_is_revoked(mode: Mode) {
+    let fixture = setup(mode, 1, "a");
+    let listener = RecordingListener::default();
+    let mut consumer = fixture.member("t").rebalance_listener(listener.clone()).open().unwrap();
+    let pending = drain(&fixture, &mut consumer);
+    fixture.log.delete_topic("t").unwrap();
+    fixture.create_topic("t", 1);
+    send(&fixture, 0, "a");
+    let [early] = poll_for(&fixture, [&mut consumer], 8);
+    finish(pending);
+    let [late] = poll_for(&fixture, [&mut consumer], 3);
+    assert_eq!(listener.take_events(), ["assigned t-0", "revoked t-0", "assigned t-0"]);
+    assert_eq!((early.len(), late.len()), (0, 1));
 }
 
 /// Each partition has 30 records of one key in its gap, and the one that stays then has a backlog without keys. One

@@ -9,18 +9,32 @@ use taffrail::{Consumer, Error, Offset, Record};
 use super::concurrent_handlers::{drain, finish, finish_all, finish_all_but_x, member, offsets, poll_for, send, setup};
 use super::processing::committed;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::consumers::RecordingListener;
 
 local_and_remote!(
     group_replays_one_partition_and_keeps_the_others,
     commit_of_the_previous_owner_does_not_undo_a_reset,
     partition_has_no_second_owner_until_the_first_has_polled,
-    transaction_does_not_undo_a_reset,
+    automatic_commits_leave_out_a_reset_partition,
+    own_offsets_from_before_a_reset_are_rejected,
+    transaction_with_input_from_before_a_reset_aborts,
+    orders_that_arrive_after_a_reset_are_billed_once,
+    consumer_with_assigned_partitions_continues_at_the_new_offset,
+    transaction_with_assigned_partitions_aborts,
     record_that_keeps_failing_is_skipped_at_once,
     record_whose_handler_hangs_is_skipped_and_frees_its_key,
     replay_waits_for_a_running_handler,
     successor_of_a_static_member_starts_at_the_new_offset,
     group_without_members_is_reset_too,
 );
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[track_caller]
+fn assert_reset_error(result: taffrail::Result<()>, partition: u32) {
+    let error = result.unwrap_err();
+    assert!(error.to_string().contains(&format!("reset in t-{partition}")), "{error}");
+}
 
 fn reset(fixture: &ClientFixture, partition: u32, offset: u64) {
     let target = OffsetResetTarget::Offset(Offset(offset));
@@ -58,11 +72,49 @@ fn commit_of_the_previous_owner_does_not_undo_a_reset(mode: Mode) {
     let mut consumer = member(&fixture);
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 8);
     reset(&fixture, 0, 1);
+    assert_reset_error(consumer.commit(), 0);
+    assert_eq!(committed(&fixture), [1, 0]);
     consumer.commit().unwrap();
     assert_eq!(committed(&fixture), [1, 4]);
-    consumer.commit_offsets([(("t", 0), Offset(3))]).unwrap();
+    assert_reset_error(consumer.commit_offsets([(("t", 0), Offset(3))]), 0);
     consumer.close().unwrap();
     assert_eq!(committed(&fixture), [1, 4]);
+}
+
+fn automatic_commits_leave_out_a_reset_partition(mode: Mode) {
+    for closes_at_once in [false, true] {
+        let fixture = setup(mode, 2, "----");
+        let listener = RecordingListener { should_commit: true, ..RecordingListener::default() };
+        let builder = fixture.member("t").auto_commit(Duration::from_secs(3600)).rebalance_listener(listener);
+        let mut consumer = builder.open().unwrap();
+        assert_eq!(fixture.join_and_drain(&mut consumer).len(), 8);
+        reset(&fixture, 0, 1);
+        if !closes_at_once {
+            assert_eq!(read(&fixture, &mut consumer), [(0, 1), (0, 2), (0, 3)]);
+        }
+        consumer.close().unwrap();
+        assert_eq!(committed(&fixture), [if closes_at_once { 1 } else { 4 }, 4]);
+    }
+}
+
+/// The application keeps the offsets that it has processed, and commits all of them after each poll.
+fn own_offsets_from_before_a_reset_are_rejected(mode: Mode) {
+    for (stale, target) in [(4, 1), (1, 4)] {
+        let fixture = setup(mode, 1, "----");
+        let mut consumer = member(&fixture);
+        fixture.join(&mut consumer).unwrap();
+        consumer.pause(taffrail::consumer::PartitionSelector::All).unwrap();
+        reset(&fixture, 0, target);
+        assert_eq!(read(&fixture, &mut consumer), []);
+        assert_reset_error(consumer.commit_offsets([(("t", 0), Offset(stale))]), 0);
+        assert_eq!(committed(&fixture), [target]);
+
+        consumer.resume("t").unwrap();
+        send(&fixture, 0, "-");
+        assert_eq!(read(&fixture, &mut consumer).first(), Some(&(0, target)));
+        consumer.commit_offsets([(("t", 0), Offset(5))]).unwrap();
+        consumer.commit_offsets([(("t", 0), Offset(0))]).unwrap();
+    }
 }
 
 fn partition_has_no_second_owner_until_the_first_has_polled(mode: Mode) {
@@ -80,16 +132,82 @@ fn partition_has_no_second_owner_until_the_first_has_polled(mode: Mode) {
     assert_eq!(replayed, [(0, 1), (1, 1)]);
 }
 
-fn transaction_does_not_undo_a_reset(mode: Mode) {
-    let fixture = setup(mode, 1, "----");
+/// The transaction may poll again before the reset, which stores its offsets, and after it, which releases its partition.
+fn transaction_with_input_from_before_a_reset_aborts(mode: Mode) {
+    for (polls_before, polls_after) in [(0, 0), (1, 0), (1, 3)] {
+        let fixture = setup(mode, 1, "----");
+        fixture.create_topic("output", 1);
+        let mut consumer = member(&fixture);
+        let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+        let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
+        assert_eq!(transaction.poll(10 * SECOND).unwrap().len(), 4);
+        transaction.send("output", Record::new("v")).unwrap();
+        (0..polls_before).for_each(|_| assert!(transaction.poll(Duration::ZERO).unwrap().is_empty()));
+        reset(&fixture, 0, 3);
+        for _ in 0..polls_after {
+            fixture.advance(SECOND);
+            assert!(transaction.poll(Duration::ZERO).unwrap().is_empty());
+        }
+        assert_reset_error(transaction.commit(), 0);
+        assert_eq!(read(&fixture, &mut consumer), [(0, 3)]);
+        assert_eq!(fixture.drain(&mut fixture.log.reader().topics(["output"]).open().unwrap()), []);
+    }
+}
+
+fn orders_that_arrive_after_a_reset_are_billed_once(mode: Mode) {
+    let fixture = setup(mode, 1, "--");
     fixture.create_topic("output", 1);
     let mut consumer = member(&fixture);
     let mut producer = fixture.log.transactional_producer("p").open().unwrap();
+    let mut bill = || {
+        let mut transaction = consumer.begin_transaction(&mut producer)?;
+        for order in &transaction.poll(Duration::ZERO)? {
+            transaction.send("output", Record::new(order.offset().to_string()))?;
+        }
+        transaction.commit()
+    };
+    for turn in 0..40 {
+        if turn == 20 {
+            reset(&fixture, 0, 2);
+            send(&fixture, 0, "--");
+        }
+        if let Err(error) = bill() {
+            assert_reset_error(Err(error), 0);
+        }
+        fixture.advance(SECOND / 5);
+    }
+    let mut reader = fixture.log.reader().topics(["output"]).open().unwrap();
+    assert_eq!(fixture.drain_values(&mut reader), ["0", "1", "2", "3"]);
+}
+
+fn consumer_with_assigned_partitions_continues_at_the_new_offset(mode: Mode) {
+    for seeks_first in [false, true] {
+        let fixture = setup(mode, 2, "----");
+        let mut consumer = fixture.log.consumer("g").assign([("t", 0), ("t", 1)]).open().unwrap();
+        if seeks_first {
+            consumer.seek_to_beginning("t").unwrap();
+        }
+        assert_eq!(read(&fixture, &mut consumer).len(), 8);
+        // The second reset has the same offset, and the consumer has committed nothing since the first.
+        for _ in 0..2 {
+            fixture.log.reset_group_offsets("g", ("t", 0), OffsetResetTarget::Offset(Offset(2))).unwrap();
+            assert_reset_error(consumer.commit(), 0);
+            assert_eq!(committed(&fixture)[0], 2);
+            assert_eq!(read(&fixture, &mut consumer), [(0, 2), (0, 3)]);
+        }
+        consumer.commit().unwrap();
+        assert_eq!(committed(&fixture), [4, 4]);
+    }
+}
+
+fn transaction_with_assigned_partitions_aborts(mode: Mode) {
+    let fixture = setup(mode, 1, "----");
+    let mut consumer = fixture.log.consumer("g").assign([("t", 0)]).open().unwrap();
+    let mut producer = fixture.log.transactional_producer("p").open().unwrap();
     let mut transaction = consumer.begin_transaction(&mut producer).unwrap();
-    assert_eq!(transaction.poll(Duration::from_secs(10)).unwrap().len(), 4);
-    transaction.send("output", Record::new("v")).unwrap();
+    assert_eq!(transaction.poll(10 * SECOND).unwrap().len(), 4);
     reset(&fixture, 0, 3);
-    transaction.commit().unwrap();
+    assert_reset_error(transaction.commit(), 0);
     assert_eq!(read(&fixture, &mut consumer), [(0, 3)]);
 }
 
@@ -105,10 +223,10 @@ fn record_that_keeps_failing_is_skipped_at_once(mode: Mode) {
 
 fn record_whose_handler_hangs_is_skipped_and_frees_its_key(mode: Mode) {
     let fixture = setup(mode, 1, "xx");
-    let mut consumer = member(&fixture);
+    let mut consumer = fixture.member("t").max_poll_interval(10 * SECOND).open().unwrap();
     let hung = drain(&fixture, &mut consumer);
     reset(&fixture, 0, 1);
-    let [received] = poll_for(&fixture, [&mut consumer], 8);
+    let [received] = poll_for(&fixture, [&mut consumer], 14);
     assert_eq!(offsets(&received), [1]);
     assert!(hung[0].is_lost());
 
@@ -126,7 +244,7 @@ fn replay_waits_for_a_running_handler(mode: Mode) {
     let mut running = drain(&fixture, &mut consumer);
     running.remove(0).done();
     reset(&fixture, 0, 0);
-    let [received] = poll_for(&fixture, [&mut consumer], 3);
+    let [received] = poll_for(&fixture, [&mut consumer], 20);
     assert!(received.is_empty());
     assert!(running.iter().all(PendingRecord::is_lost));
     finish(running);

@@ -41,6 +41,7 @@ fn offset_records_match_kafka() {
         leader_epoch: Some(LeaderEpoch(7)),
         metadata: "m".to_owned(),
         negative_offset: None,
+        known_reset: None,
     };
     let expected = OffsetCommit::new(value, time, None);
     let plain = "0003 000000000000002a 00000007 00016d 0000018bcfe56800";
@@ -48,8 +49,13 @@ fn offset_records_match_kafka() {
     round_trip(OFFSET_KEY, Some(plain));
     assert_eq!(decode_offset_commit("0004 000000000000002a 00000007 026d 0000018bcfe56800 00"), expected);
     let expiring = "0001 000000000000002a 0000 0000018bcfe56800 0000018bcfee8fc0";
-    let value =
-        OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new(), negative_offset: None };
+    let value = OffsetAndMetadata {
+        offset: Offset(42),
+        leader_epoch: None,
+        metadata: String::new(),
+        negative_offset: None,
+        known_reset: None,
+    };
     let expected =
         OffsetCommit { expire_timestamp: Some(Timestamp(time.0 + 600_000)), ..OffsetCommit::new(value, time, None) };
     assert_eq!(decode_offset_commit(expiring), expected);
@@ -112,8 +118,15 @@ fn membership_records_match_kafka() {
         phase: ReconciliationPhase::Unrevoked,
         assigned: PartitionSet::default(),
         revoking: partition_set("orders", 1..3),
-        reset: PartitionSet::default(),
+        ..CurrentAssignment::initial(PartitionSet::default())
     };
+    assert!(matches!(round_trip(current, Some(&bytes)), Event::CurrentAssignment { current: Some(current), .. }
+            if current == expected));
+    // Partition 1 has been held since epoch 4, and partition 2 since the current epoch.
+    let with_epochs = "02 6f726465727300000000000000000000 03 00000001 00000002 01 00 09 03 00000004 00000007";
+    let held_since = [(crate::ids::PartitionId::new(super::id("orders"), 1), Epoch(4))].into_iter().collect();
+    let expected = CurrentAssignment { held_since, ..expected };
+    let bytes = format!("0000 00000007 00000006 01 01 {with_epochs} 00");
     assert!(matches!(round_trip(current, Some(&bytes)), Event::CurrentAssignment { current: Some(current), .. }
             if current == expected));
     let temporarily_left = round_trip(current, Some("0000 fffffffe 00000006 00 01 01 00"));
@@ -227,7 +240,7 @@ fn any_current_assignment() -> impl Strategy<Value = CurrentAssignment> {
     (presence, any_epoch(), phase, any_partitions(), any_partitions()).prop_map(
         |(presence, previous_epoch, phase, assigned, revoking)| {
             let revoking = revoking.difference(&assigned);
-            CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset: PartitionSet::default() }
+            CurrentAssignment { presence, previous_epoch, phase, revoking, ..CurrentAssignment::initial(assigned) }
         },
     )
 }
@@ -242,11 +255,13 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
                 leader_epoch: if expires.is_none() { leader_epoch } else { None },
                 metadata,
                 negative_offset: None,
+                known_reset: None,
             },
             topic_id: None,
             commit_timestamp: Timestamp(time),
             expire_timestamp: expires.map(Timestamp),
             usage: offsets::OffsetUsage::default(),
+            last_reset: ResetId::default(),
         },
     )
 }

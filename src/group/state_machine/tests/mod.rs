@@ -178,6 +178,7 @@ fn offset_and_metadata(offset: u64) -> OffsetAndMetadata {
         leader_epoch: Some(LeaderEpoch(3)),
         metadata: "m".to_owned(),
         negative_offset: None,
+        known_reset: None,
     }
 }
 

@@ -49,11 +49,12 @@ fn committed_offset_survives_restart() {
 }
 
 #[test]
-fn commit_to_non_empty_group_requires_current_epoch() {
+fn commit_to_non_empty_group_requires_an_epoch_that_owned_the_partition() {
     let mut harness = Harness::new(&[("orders", 4)]);
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     a.reconcile(&mut harness);
-    let stale = a.identity();
+    let first = a.identity();
+    let stale = MemberIdentity { epoch: Epoch(a.epoch.0 - 1), ..a.identity() };
     assert!(matches!(
         harness.commit(None, "orders", 1),
         Err(Error::UnknownMemberId { member, .. }) if member.is_empty()
@@ -63,10 +64,12 @@ fn commit_to_non_empty_group_requires_current_epoch() {
     let member = Some(a.identity());
     harness.run(Command::CommitOffsets { group, member, offsets, producer: None }).unwrap();
     harness.set_topics(&[("orders", 5)]);
-    harness.commit(Some(a.identity()), "orders", 2).unwrap();
     a.reconcile(&mut harness);
+    harness.restart();
+    assert!(first.epoch < a.epoch);
+    harness.commit(Some(first), "orders", 2).unwrap();
     let error = harness.commit(Some(stale.clone()), "orders", 3).unwrap_err();
-    assert!(matches!(error, Error::StaleMemberEpoch { epoch: 1, .. }), "{error:?}");
+    assert!(matches!(error, Error::StaleMemberEpoch { epoch: 0, .. }), "{error:?}");
     assert_eq!(error.kind(), crate::error::ErrorKind::Retriable);
     let ahead = MemberIdentity { epoch: a.epoch.next(), ..a.identity() };
     assert!(matches!(harness.commit(Some(ahead), "orders", 3), Err(Error::FencedMemberEpoch { .. })));

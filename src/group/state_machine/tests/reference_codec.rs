@@ -97,13 +97,14 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
     assert!(!value.has_remaining());
     let leader_epoch = (leader_epoch >= 0).then_some(LeaderEpoch(leader_epoch));
     let offset_and_metadata =
-        OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata, negative_offset: None };
+        OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata, negative_offset: None, known_reset: None };
     OffsetCommit {
         value: offset_and_metadata,
         topic_id,
         commit_timestamp: Timestamp(committed),
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
         usage: offsets::OffsetUsage::default(),
+        last_reset: ResetId::default(),
     }
 }
 
@@ -192,7 +193,7 @@ fn decode_current_assignment(mut value: Bytes) -> CurrentAssignment {
     let revoking = read_partitions(value);
     expect_end(value);
     let presence = if epoch == -2 { Presence::TemporarilyLeft } else { Presence::Active(Epoch(unsigned(epoch))) };
-    CurrentAssignment { presence, previous_epoch, phase, assigned, revoking, reset: PartitionSet::default() }
+    CurrentAssignment { presence, previous_epoch, phase, revoking, ..CurrentAssignment::initial(assigned) }
 }
 
 fn read_partitions(input: &mut Bytes) -> PartitionSet {

@@ -14,14 +14,15 @@ fn sole_member(harness: &mut Harness) -> TestMember {
 }
 
 #[test]
-fn next_coordinator_ignores_the_commits_of_the_previous_owner() {
+fn next_coordinator_rejects_the_commits_of_the_previous_owner() {
     let mut harness = Harness::new(&[("orders", 2)]);
     let mut member = sole_member(&mut harness);
     reset(&mut harness, 3).unwrap();
     harness.restart();
     let response = member.heartbeat(&mut harness).unwrap();
     assert_eq!(response.reset, partition_set("orders", [0]));
-    harness.commit(Some(member.identity()), "orders", 9).unwrap();
+    let result = harness.commit(Some(member.identity()), "orders", 9);
+    assert!(matches!(result, Err(Error::OffsetsReset { .. })), "{result:?}");
     assert_eq!(harness.committed_offset("orders"), Some(3));
 }
 

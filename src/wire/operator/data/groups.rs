@@ -165,7 +165,7 @@ fn reserve_offsets(context: &RequestContext, group: &str, topics: &SortedSet<Str
     }
     let estimate =
         |shard: &mut GroupCoordinatorShard| shard.commit_growth(group, &offsets, /* transactional */ false);
-    let growth = node.groups().local_coordinator().for_clients().estimate(group, estimate);
+    let growth = node.groups().local_coordinator().for_clients().inspect(group, estimate);
     if growth == 0 {
         Ok(())
     } else if node.env().cluster().is_some() {

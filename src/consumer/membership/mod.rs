@@ -7,11 +7,15 @@
 //! A member's *identity* is its member id and member epoch, which every offset commit carries. A rebalance can advance
 //! the epoch while a commit is in flight. The commit then waits for the new identity, and is sent again.
 
+mod lease;
+
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use self::lease::MemberLease;
+pub(super) use self::lease::PollLease;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
@@ -48,25 +52,12 @@ pub(crate) struct MembershipManager {
     /// The number of polls that revoked or lost partitions, or failed. An `Ownership` is valid while this count is
     /// unchanged. It changes only while `member` is locked.
     release_count: AtomicU64,
-    progress: Arc<Progress>,
+    /// A copy of the lease in `member`, which changes only while that is locked.
+    lease: Arc<MemberLease>,
     in_flight: Mutex<VecDeque<InFlightHeartbeat>>,
     /// Wakes the consumer when a response arrives.
     signal: sync::Arc<Signal>,
     id: LocalMemberId,
-}
-
-/// Shows that the application is still working through the records of a poll.
-///
-/// The iterators of a poll set this flag if the consumer has made that poll larger than the default. Sending
-/// heartbeats clears the flag, and restarts the `max_poll_interval` if it was set.
-#[derive(Debug, Default)]
-pub(super) struct Progress(AtomicBool);
-
-impl Progress {
-    #[inline]
-    pub(super) fn report(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// A heartbeat that is awaiting a response.
@@ -89,12 +80,12 @@ impl MembershipManager {
         let signal = sync::Arc::clone(signal);
         let membership = Arc::new_cyclic(|this: &Weak<Self>| Self {
             id: node.groups().members().register(&group, Weak::clone(this) as _),
+            lease: Arc::new(MemberLease::new(Arc::clone(node.clock()))),
             node,
             group,
             send_lock: Mutex::new(()),
             member,
             release_count: AtomicU64::new(0),
-            progress: Arc::default(),
             in_flight,
             signal,
         });
@@ -116,13 +107,39 @@ impl MembershipManager {
         if releases_partitions {
             self.release_count.fetch_add(1, Ordering::Relaxed);
         }
+        self.publish_lease(&member);
         drop(member);
         self.send_heartbeats(now);
         changes
     }
 
-    pub(super) const fn progress(&self) -> &Arc<Progress> {
-        &self.progress
+    /// Gives the consumer `intervals` times `max_poll_interval` for the records that it is about to return.
+    pub(super) fn extend_poll(&self, intervals: u32) {
+        self.member.lock().extend_poll(intervals);
+    }
+
+    /// Returns the lease for the records that the consumer is about to return.
+    pub(super) fn poll_lease(&self) -> Arc<PollLease> {
+        Arc::new(PollLease::new(&self.lease))
+    }
+
+    /// Makes the next poll revoke `partitions`, whose offsets a rejected commit has shown to be reset.
+    pub(super) fn revoke_after_reset(&self, partitions: &PartitionSet) {
+        self.member.lock().revoke_after_reset(self.now(), partitions);
+        self.schedule();
+    }
+
+    /// Updates the copy of the lease after a change of `member`.
+    fn publish_lease(&self, member: &MemberStateMachine) {
+        if member.is_closed() {
+            return;
+        }
+        match member.lease_end() {
+            None => self.lease.revoke(),
+            Some(end) if self.node.env().has_failover() => self.lease.extend_to(end),
+            // The coordinator of a standalone log is paused whenever the member is, so time alone moves no partition.
+            Some(_) => self.lease.extend_without_limit(),
+        }
     }
 
     /// Returns the assignment changes known so far that the next poll will apply.
@@ -224,7 +241,16 @@ impl MembershipManager {
     /// Closes the member and returns the leave request to send, if one is needed.
     fn close_locally(&self, reason: CloseReason) -> Option<HeartbeatRequest> {
         let _send_guard = self.send_lock.lock();
-        let leave = self.member.lock().close(self.node.env().client_closed_error(reason));
+        let mut member = self.member.lock();
+        // An application may read its last poll after it has closed the consumer, or a standalone log. If it closes the
+        // node of a cluster, its loop may still be running while another node takes over.
+        if matches!(reason, CloseReason::LogClosed) && self.node.env().has_failover() && !member.is_closed() {
+            self.lease.revoke();
+        } else if !self.lease.is_revoked() {
+            self.lease.extend_without_limit();
+        }
+        let leave = member.close(self.node.env().client_closed_error(reason));
+        drop(member);
         self.abandon_heartbeats_before(u64::MAX);
         leave
     }
@@ -278,14 +304,14 @@ impl MembershipManager {
 
 impl LocalMember for MembershipManager {
     fn send_heartbeats(&self, now: MonotonicTime) {
-        let has_progressed = self.progress.0.swap(false, Ordering::Relaxed);
-        if has_progressed {
-            self.member.lock().restart_poll_timer(now);
-        }
         loop {
             let _send_guard = self.send_lock.lock();
-            let contact = self.member.lock().contact();
-            let heartbeat = self.member.lock().poll_heartbeat(now);
+            let mut member = self.member.lock();
+            let contact = member.contact();
+            let heartbeat = member.poll_heartbeat(now);
+            // If the heartbeat gives up the partitions, their records must stop before it is sent.
+            self.publish_lease(&member);
+            drop(member);
             let Some(heartbeat) = heartbeat else { break };
             let sequence = heartbeat.report.sequence;
             self.abandon_heartbeats_before(sequence);
@@ -323,6 +349,7 @@ impl LocalMember for MembershipManager {
             }
             member.handle_response(now, sequence, response);
         }
+        self.publish_lease(&member);
         let current_id = member.identity().map(|identity| identity.member_id);
         drop(member);
         if let Some(id) = current_id

@@ -1,0 +1,141 @@
+//! Tests how a consumer repeats the records of a poll whose handler has failed.
+//!
+//! A string such as `"--x-"` gives the keys of a partition's records. The handler fails on the key `x`.
+
+use std::time::Duration;
+
+use taffrail::clock::Clock as _;
+use taffrail::{Consumer, ConsumerRecords, Error, Record, TransactionalProducer};
+
+use super::concurrent_handlers::{member, send};
+use super::processing::committed;
+use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::scaled;
+
+local_and_remote!(
+    loop_stops_exactly_at_each_failing_record,
+    retries_back_off,
+    stuck_record_does_not_delay_other_partitions,
+    polls_return_to_their_size_after_an_outage_of_the_handler,
+);
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A documented loop that repeats a poll after its handler has failed.
+struct Loop {
+    consumer: Consumer,
+    /// `None` for the loop that calls `seek_to_committed`.
+    producer: Option<TransactionalProducer>,
+    /// The number of records in each poll that has failed.
+    failures: Vec<usize>,
+}
+
+impl Loop {
+    fn both(mode: Mode, partitions: &[String]) -> impl Iterator<Item = (ClientFixture, Self)> {
+        [true, false].into_iter().map(move |is_transactional| {
+            let fixture = ClientFixture::with_topic(mode.without_tier(), "t", u32::try_from(partitions.len()).unwrap());
+            fixture.create_topic("output", 1);
+            (0..).zip(partitions).for_each(|(partition, keys)| send(&fixture, partition, keys));
+            let producer = is_transactional.then(|| fixture.log.transactional_producer("p").open().unwrap());
+            let consumer = member(&fixture);
+            (fixture, Self { consumer, producer, failures: Vec::new() })
+        })
+    }
+
+    /// Polls once, and returns the number of records that it has committed.
+    fn turn(&mut self, timeout: Duration, has_failed: impl Fn(&ConsumerRecords) -> bool) -> usize {
+        let Some(producer) = &mut self.producer else {
+            let records = self.consumer.poll(timeout).unwrap();
+            if has_failed(&records) {
+                self.failures.push(records.len());
+                self.consumer.seek_to_committed("t").unwrap();
+                return 0;
+            }
+            self.consumer.commit().unwrap();
+            return records.len();
+        };
+        let mut transaction = self.consumer.begin_transaction(producer).unwrap();
+        let records = transaction.poll(timeout).unwrap();
+        for record in &records {
+            transaction.send("output", Record::new(format!("{}@{}", record.partition(), record.offset()))).unwrap();
+        }
+        if has_failed(&records) {
+            self.failures.push(records.len());
+            return 0;
+        }
+        transaction.commit().unwrap();
+        records.len()
+    }
+
+    /// Runs the loop with polls that never wait. Only the library can then keep it from spinning.
+    fn run_for(&mut self, fixture: &ClientFixture, duration: Duration) {
+        let end = fixture.clock.monotonic().after(duration);
+        while fixture.clock.monotonic() < end {
+            if self.turn(Duration::ZERO, has_bad_record) == 0 {
+                fixture.advance(SECOND / 20);
+            }
+        }
+    }
+}
+
+fn has_bad_record(records: &ConsumerRecords) -> bool {
+    records.iter().any(|record| record.key_str() == Some("x"))
+}
+
+fn loop_stops_exactly_at_each_failing_record(mode: Mode) {
+    for seed in 0..scaled::<u64>(10) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut generate = |is_stuck: bool| {
+            let key = if is_stuck || rng.bool() { "x" } else { "-" };
+            format!("{}{key}{}", "-".repeat(rng.usize(..300)), "-".repeat(rng.usize(..300)))
+        };
+        let partitions = [generate(true), generate(false), generate(false)];
+        let expected = partitions.each_ref().map(|keys| keys.find('x').unwrap_or(keys.len()) as u64);
+        for (fixture, mut service) in Loop::both(mode, &partitions) {
+            service.run_for(&fixture, 20 * SECOND);
+            assert_eq!(committed(&fixture), expected, "seed {seed}");
+            if service.producer.is_some() {
+                let mut reader = fixture.log.reader().topics(["output"]).open().unwrap();
+                let mut output = fixture.drain_values(&mut reader);
+                assert_eq!(output.len() as u64, expected.iter().sum::<u64>(), "seed {seed}");
+                output.sort();
+                assert!(output.is_sorted_by(|first, second| first < second), "seed {seed}: an output is repeated");
+            }
+        }
+    }
+}
+
+fn retries_back_off(mode: Mode) {
+    for (fixture, mut service) in Loop::both(mode, &[format!("{}x{}", "-".repeat(11), "-".repeat(600))]) {
+        service.run_for(&fixture, 10 * SECOND);
+        assert!(service.failures.iter().sum::<usize>() < 1_200, "{:?}", service.failures);
+        service.failures.clear();
+        service.run_for(&fixture, 30 * SECOND);
+        assert!([vec![1; 5], vec![1; 6]].contains(&service.failures), "{:?}", service.failures);
+        let errors = fixture.log.background_errors();
+        let names_the_record =
+            |error: &Error| matches!(error, Error::UnfinishedRecord { offset, .. } if offset.0 == 11);
+        assert!(errors.iter().any(names_the_record), "{errors:?}");
+    }
+}
+
+fn stuck_record_does_not_delay_other_partitions(mode: Mode) {
+    for (fixture, mut service) in Loop::both(mode, &["x-".to_owned(), "-".to_owned()]) {
+        service.run_for(&fixture, 10 * SECOND);
+        for count in 2..6 {
+            send(&fixture, 1, "-");
+            service.run_for(&fixture, if fixture.is_remote() { 2 * SECOND } else { SECOND / 5 });
+            assert_eq!(committed(&fixture), [0, count]);
+        }
+    }
+}
+
+fn polls_return_to_their_size_after_an_outage_of_the_handler(mode: Mode) {
+    for (_fixture, mut service) in Loop::both(mode, &["-".repeat(1_001)]) {
+        while service.failures.len() < 8 {
+            service.turn(10 * SECOND, |_| true);
+        }
+        let sizes = [(); 3].map(|()| service.turn(10 * SECOND, |_| false));
+        assert_eq!((sizes[0], sizes[1], sizes[2]), (1, 500, 500));
+    }
+}
