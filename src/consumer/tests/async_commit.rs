@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::group::GroupFixture;
 use crate::consumer::{Consumer, ListenerResult, RebalanceContext, RebalanceListener};
 use crate::error::{Error, Result};
+use crate::group::state_machine::REQUIRES_CURRENT_EPOCH;
 use crate::metadata::state_machine::Command as ControllerCommand;
 use crate::types::{Offset, TopicPartition};
 use crate::util::sync::Mutex;
@@ -77,8 +78,9 @@ fn run_heartbeats(fixture: &GroupFixture) {
 }
 
 /// Makes the coordinator bump the member epoch without the member learning of it yet. Returns the second consumer,
-/// which caused the bump by joining the group.
+/// which caused the bump by joining the group. The coordinator then rejects commits at the earlier epoch.
 fn bump_member_epoch(fixture: &GroupFixture) -> Consumer {
+    REQUIRES_CURRENT_EPOCH.set(true);
     fixture.create_topic("other", 1);
     let mut other = fixture.consumer().subscribe(["other"]).open().unwrap();
     other.poll(Duration::ZERO).unwrap();

@@ -27,6 +27,12 @@ const MAX_COMMIT_BYTES: usize = 512 * 1024;
 /// Upper bound on the size of an offset record, excluding its strings.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
+#[cfg(test)]
+thread_local! {
+    /// Makes this thread's coordinators reject every commit at an earlier epoch, as those of the previous release do.
+    pub(crate) static REQUIRES_CURRENT_EPOCH: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
 pub(super) fn commit(
     state: &mut GroupCoordinatorShard,
     now: ClockReading,
@@ -341,6 +347,10 @@ fn check_member_commit(
     offsets: &[(TopicPartition, OffsetAndMetadata)],
 ) -> Result<()> {
     let has_kept_partitions = |current: &CurrentAssignment| {
+        #[cfg(test)]
+        if REQUIRES_CURRENT_EPOCH.get() {
+            return false;
+        }
         offsets.iter().all(|(name, _)| {
             let Some(topic_id) = state.current_topic_id(&name.topic) else { return false };
             let assigned_at = current.assignment_epoch(PartitionId::new(topic_id, name.partition));

@@ -148,6 +148,8 @@ pub(crate) use classic::{
     Protocol, SyncRequest,
 };
 pub(crate) use codec::{decode_partitions, encode_partitions};
+#[cfg(test)]
+pub(crate) use commits::REQUIRES_CURRENT_EPOCH;
 pub(crate) use expire::{MAX_GRACE_PERIOD, MAX_KEEP_ALIVE_AGE};
 pub(crate) use member::{
     AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine, PendingRevocation,

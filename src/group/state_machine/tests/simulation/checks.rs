@@ -6,7 +6,7 @@ use crate::ids::PartitionId;
 
 /// Scenarios that at least one seed must reach for the simulation to be meaningful. A group is *homogeneous* if all
 /// members have the same subscription.
-pub(super) const REQUIRED_SCENARIOS: [&str; 29] = [
+pub(super) const REQUIRED_SCENARIOS: [&str; 30] = [
     "packet dropped",
     "duplicate heartbeat",
     "stale heartbeat",
@@ -26,6 +26,7 @@ pub(super) const REQUIRED_SCENARIOS: [&str; 29] = [
     "unknown member id",
     "fenced instance id",
     "stale member epoch",
+    "commit at an earlier epoch",
     "coordinator loading",
     "unrevoked partitions",
     "unreleased partitions",

@@ -101,16 +101,32 @@ impl Simulation {
         }
     }
 
-    /// Submits a commit, asserting that it succeeds if and only if it comes from an active member at its current epoch.
+    /// Submits a commit, and checks that only an active member's succeeds. That member must be at its current epoch, or
+    /// hold the partition. A commit at the current epoch may fail only because of a reset.
     pub(super) fn deliver_commit(&mut self, identity: MemberIdentity, offset: u64) {
         let consumer_group = self.harness.coordinator.group(GROUP).map_or_default(|group| group.consumer_group.clone());
         let current = consumer_group.member(&identity.member_id).and_then(|member| member.current.clone());
-        let should_succeed = !consumer_group.is_replaced(&identity.member_id)
-            && current.is_some_and(|current| current.presence == Presence::Active(identity.epoch));
+        let current = current.filter(|_| !consumer_group.is_replaced(&identity.member_id));
+        let topic_id = self.harness.coordinator.current_topic_id("orders");
+        let has_partition = |partitions: &PartitionSet| topic_id.is_some_and(|id| partitions.contains(id, 0));
+        let epoch = identity.epoch;
         let producer =
             (self.has_transactions && self.one_in(3)).then(|| producer(i64::try_from(self.random_below(3)).unwrap()));
         let result = self.submit(commit_command(Some(identity), "orders", offset, producer));
-        assert_eq!(result.is_ok(), should_succeed, "{result:?}");
+        match current {
+            Some(current) if has_partition(&current.reset) => assert!(result.is_err()),
+            Some(current) if current.presence == Presence::Active(epoch) => {
+                // A reset may have overtaken an earlier offset of the same transaction.
+                let is_overtaken = producer.is_some() && matches!(result, Err(Error::OffsetsReset { .. }));
+                assert!(result.is_ok() || is_overtaken, "{result:?}");
+            }
+            Some(current) if result.is_ok() => {
+                assert!(current.epoch() > Some(epoch), "{current:?}");
+                assert!(has_partition(&current.assigned) || has_partition(&current.revoking), "{current:?}");
+                self.mark_covered("commit at an earlier epoch");
+            }
+            _ => assert!(result.is_err()),
+        }
         if let Some(producer) = producer
             && result.is_ok()
         {
