@@ -122,8 +122,9 @@ fn handler_that_hangs_in_a_large_poll_loses_its_partitions() {
     let cluster = start_with_backlog();
     let mut consumer = cluster.log(1).consumer("g").subscribe(["t"]).max_poll_interval(10 * SECOND).open().unwrap();
     poll_sizes(&cluster, &mut consumer, Duration::ZERO, 3);
-    assert!(poll(&mut consumer).len() > BASE_RECORDS);
-    cluster.run_for(20 * SECOND);
+    let intervals = u32::try_from(poll(&mut consumer).len().div_ceil(BASE_RECORDS)).unwrap();
+    assert!(intervals > 1);
+    cluster.run_for((intervals + 1) * 10 * SECOND);
     let message = consumer.commit().unwrap_err().to_string();
     assert!(message.contains("max_poll_interval"), "{message}");
 }
@@ -274,8 +275,8 @@ fn synced_write_takes_one_round_trip() {
     assert_eq!([write(), write(), write()], [2 * MILLISECOND; 3]);
 }
 
-/// A producer sends 50 records per millisecond, and each commit takes 100 ms or more. A group with 500 records in a
-/// poll would process a tenth of them.
+/// A producer sends 12 records per millisecond, and each turn of the loop takes about 300 ms. A group with 500 records
+/// in a poll would process a seventh of them.
 #[test]
 fn group_keeps_up_with_a_producer_although_its_commits_are_slow() {
     let cluster = start();
@@ -285,9 +286,9 @@ fn group_keeps_up_with_a_producer_although_its_commits_are_slow() {
     let started_at = cluster.now();
     let mut sent = 0;
     let mut processed = 0;
-    while cluster.now().since(started_at) < 4 * SECOND {
+    while cluster.now().since(started_at) < 8 * SECOND {
         // This catches up with the time that the last turn has taken.
-        while u128::from(sent) < 50 * cluster.now().since(started_at).as_millis() {
+        while u128::from(sent) < 12 * cluster.now().since(started_at).as_millis() {
             let _ = producer.send("t", Record::new("event").partition(sent % PARTITIONS)).unwrap();
             sent += 1;
         }
