@@ -8,15 +8,16 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
-use crate::support::{WATCHDOG, child};
+use super::{wait_for, wait_until};
+use crate::support::child;
 use crate::{Running, Workspace};
 
 #[expect(dead_code, reason = "the test starts the nodes itself")]
-#[path = "../../../../examples/order_service.rs"]
+#[path = "../../../../../examples/order_service.rs"]
 mod order_service;
 
 /// The entry point of a node. Does nothing when run as a normal test.
@@ -49,7 +50,7 @@ impl Service {
         let mut nodes = Vec::new();
         for (id, address) in (1..=3).zip(addresses) {
             let events = File::create(workspace.path(&format!("events-{id}"))).unwrap();
-            let mut command = child::command("on_call::child_main", format!("{id} {address} {peers}"));
+            let mut command = child::command("on_call::example::child_main", format!("{id} {address} {peers}"));
             command.current_dir(workspace.path("")).stdin(Stdio::piped()).stderr(events);
             let mut process = Running(child::spawn(&mut command));
             let accepted = process.lines().filter_map(|line| Some(line.strip_prefix("accepted ")?.to_owned()));
@@ -98,23 +99,6 @@ impl Service {
         let line = format!("{command} --server {} --json {arguments}", self.nodes[node].address);
         self.workspace.run(&line).success().json_lines()
     }
-}
-
-#[track_caller]
-fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + WATCHDOG;
-    loop {
-        if let Some(value) = check() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        thread::sleep(Duration::from_millis(200));
-    }
-}
-
-#[track_caller]
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    wait_for(what, || condition().then_some(()));
 }
 
 #[test]
