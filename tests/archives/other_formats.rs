@@ -75,7 +75,7 @@ fn files_of_a_newer_release_are_refused_unchanged() {
 
 #[test]
 fn committed_offset_of_a_newer_release_is_not_skipped() {
-    let archive = unpack("c2674e2a/log-closed");
+    let archive = unpack("d1b7c0bc/log-closed");
     let is_offsets_segment = |path: &str| path.starts_with("log/__consumer_offsets-") && path.ends_with(".log");
     let mut segments = archive.files.iter().filter(|(path, _)| is_offsets_segment(path));
     let raise_version = |value: &mut [u8]| {
@@ -101,7 +101,7 @@ fn bucket_of_a_newer_release_is_refused() {
     };
     let changes = [("/metadata", raise_version as fn(&[u8]) -> _), ("/manifest", raise_version), ("/metadata", rename)];
     for (key, change) in changes {
-        let mut archive = unpack("c2674e2a/tiered-restore");
+        let mut archive = unpack("d1b7c0bc/tiered-restore");
         let (_, object) = archive.files.iter_mut().find(|(path, _)| path.ends_with(key)).unwrap();
         *object = change(object).unwrap().into();
         let bucket = Bucket::load(&archive).unwrap();
@@ -140,7 +140,7 @@ fn unpack(name: &str) -> Archive {
 
 fn latest_archives() -> impl Iterator<Item = Archive> {
     let (archives, _) = archive::list();
-    archives.iter().filter(|archive| archive.name.starts_with("c2674e2a/")).map(PackedArchive::unpack)
+    archives.iter().filter(|archive| archive.name.starts_with("d1b7c0bc/")).map(PackedArchive::unpack)
 }
 
 /// Checks that everything that can be done with the directory fails with `explanation`, and changes no file.
@@ -227,7 +227,8 @@ fn newer_contents(file: &str, content: &Bytes) -> Vec<(&'static str, Vec<u8>)> {
 
 /// Raises the version of the first frame, which ends where its checksum matches. A torn frame has no version.
 fn raise_version(file: &[u8]) -> Option<Vec<u8>> {
-    let matches = |end: &usize| with_checksum(file[..*end].to_vec()) == file[..*end];
+    let is_complete = |end: &usize| (FRAME_HEADER_BYTES..=file.len()).contains(end);
+    let matches = |end: &usize| is_complete(end) && with_checksum(file[..*end].to_vec()) == file[..*end];
     let end = [file.len(), FRAME_HEADER_BYTES, FRAME_HEADER_BYTES + 8].into_iter().find(matches)?;
     let mut frame = file[..end].to_vec();
     frame[FRAME_HEADER_BYTES - 1] += 1;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::error::LogDirProblem;
 use taffrail::storage::MemoryStorage;
@@ -11,6 +12,7 @@ use taffrail::{Error, Log, LogBuilder, Result};
 
 use crate::archive::Archive;
 use crate::contents::{self, Contents, Nodes};
+use crate::rows::array;
 use crate::subject::Subject;
 use crate::tools::{self, Bucket};
 
@@ -31,6 +33,8 @@ pub(crate) struct Standalone {
     disk: MemoryStorage,
     bucket: Option<Bucket>,
     contents: Contents,
+    /// The partitions that a partial backup lacks.
+    missing: Vec<Value>,
 }
 
 struct Process {
@@ -59,7 +63,8 @@ impl Standalone {
             }
         };
         let process = Process { clock: Arc::new(ManualClock::at(archive.opening_time())), log: None };
-        Self { process, source, disk, bucket: Bucket::load(archive), contents }
+        let missing = array(&archive.expected["missing"]).to_vec();
+        Self { process, source, disk, bucket: Bucket::load(archive), contents, missing }
     }
 
     fn builder(&self, path: &str) -> LogBuilder {
@@ -75,15 +80,20 @@ impl Standalone {
     fn restore(&self) -> Result<Option<Log>> {
         let result = match self.source {
             Source::Log => return Ok(None),
-            Source::Backup | Source::UpdatedBackup => {
-                self.builder("/backup").open_read_only()?.restore_backup("/log").map(|_| None)
-            }
+            Source::Backup | Source::UpdatedBackup => self.restore_backup().map(|()| None),
             Source::Bucket => self.builder("/log").restore_from_store(RestoreMode::TakeOver).map(|(log, _)| Some(log)),
         };
         match result {
             Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => self.finish_restore(),
             result => result,
         }
+    }
+
+    fn restore_backup(&self) -> Result<()> {
+        let report = self.builder("/backup").open_read_only()?.restore_backup("/log")?;
+        let missing: Vec<Value> = report.missing_partitions.iter().map(|name| name.to_string().into()).collect();
+        assert_eq!(missing, self.missing, "the partitions that the backup lacks");
+        Ok(())
     }
 
     /// Continues after a power loss that came too late for the restore to be repeated. `/log` is then either a log, or

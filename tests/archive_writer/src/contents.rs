@@ -17,6 +17,7 @@ use crate::files::Files;
 pub(crate) enum Expected {
     Log(LogContents),
     Cluster(ClusterContents),
+    Backup(BackupContents),
     Partition(LonePartitionContents),
     /// The offsets that have not expired at the time `open_at`.
     Offsets {
@@ -62,6 +63,14 @@ pub(crate) struct ClusterContents {
     pub(crate) log: LogContents,
     #[serde(flatten)]
     pub(crate) state: ClusterState,
+}
+
+#[derive(Serialize)]
+pub(crate) struct BackupContents {
+    #[serde(flatten)]
+    pub(crate) log: LogContents,
+    /// The partitions that a partial backup lacks.
+    pub(crate) missing: Vec<String>,
 }
 
 /// What only the metadata of a cluster has.

@@ -78,7 +78,11 @@ impl Nodes {
     }
 
     pub(crate) fn files(&self, id: u32) -> Files {
-        Files::read(&self.cluster.storage(NodeId(id)), "/log")
+        self.files_in(id, "/log")
+    }
+
+    pub(crate) fn files_in(&self, id: u32, directory: &str) -> Files {
+        Files::read(&self.cluster.storage(NodeId(id)), directory)
     }
 
     /// Waits until all running nodes are active, and every replica is in sync and where it belongs.

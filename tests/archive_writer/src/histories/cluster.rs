@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;
+use taffrail::tools::BackupOptions;
 use taffrail::{NodeId, TopicConfig};
 
 use super::change_metadata_until;
+use crate::contents::{BackupContents, Expected};
 use crate::nodes::{Nodes, SNAPSHOT_FILE, cluster_config};
 use crate::standalone::Machine;
 use crate::workload::{Deployment, Workload};
@@ -146,6 +148,35 @@ pub(super) fn unclean_election() -> Result<Vec<Archive>> {
     nodes.start(2)?;
     nodes.wait_until_in_sync()?;
     nodes.finish(&mut workload, ["three-unclean-killed", "three-unclean-closed"])
+}
+
+/// Node 1 of three is backed up. It is then backed up to another directory, while it has no replica of one partition.
+pub(super) fn node_backups() -> Result<Vec<Archive>> {
+    let mut workload = Workload::new(TopicConfig::new());
+    let nodes = Nodes::create(3, cluster_config(&[1, 2, 3]))?;
+    workload.begin(&nodes)?;
+    nodes.log().create_topic("elsewhere", workload.topic_config().replication_factor(2).min_insync_replicas(2))?;
+    reassign(&nodes, ("elsewhere", 0), [1, 2])?;
+    nodes.wait_until_in_sync()?;
+    let whole = back_up(&nodes, &mut workload, "backup-of-node", &[])?;
+
+    reassign(&nodes, ("elsewhere", 0), [2, 3])?;
+    nodes.wait_until_in_sync()?;
+    let partial = back_up(&nodes, &mut workload, "backup-partial", &["elsewhere-0"])?;
+    Ok(vec![whole, partial])
+}
+
+/// Backs up node 1, and checks that a restore has everything that was acknowledged.
+fn back_up(nodes: &Nodes, workload: &mut Workload, name: &'static str, missing: &[&str]) -> Result<Archive> {
+    let directory = format!("/{name}");
+    let report = nodes.log().backup_with(&directory, &BackupOptions::new().allow_partial(!missing.is_empty()))?;
+    let reported: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
+    assert_eq!(reported, missing);
+
+    let backup = nodes.files_in(1, &directory);
+    let restored = Machine::with_copy(&backup)?.builder().restore_backup_in_place()?;
+    let expected = Expected::Backup(BackupContents { log: workload.current_contents(&restored)?, missing: reported });
+    Ok(Archive { name, directories: [("backup".into(), backup)].into(), expected })
 }
 
 fn reassign(nodes: &Nodes, partition: (&str, u32), replicas: [u32; 2]) -> Result {

@@ -13,7 +13,7 @@ use crate::{Archive, Result};
 
 type History = fn() -> Result<Vec<Archive>>;
 
-pub(crate) const ALL: [(&str, History); 9] = [
+pub(crate) const ALL: [(&str, History); 10] = [
     ("partition", partition::lone_partition),
     ("log", log::snapshot_and_restart),
     ("offsets", log::offset_used_after_commit),
@@ -23,6 +23,7 @@ pub(crate) const ALL: [(&str, History); 9] = [
     ("grown", cluster::grown),
     ("moving", cluster::moving),
     ("unclean", cluster::unclean_election),
+    ("node backups", cluster::node_backups),
 ];
 
 /// Adds entries to the metadata log until `is_done` returns `true`, by changing a setting of the topic `empty`.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::config::TimestampType;
 use taffrail::consumer::CommittedOffset;
 use taffrail::producer::{Producer, Transaction};
@@ -99,8 +100,8 @@ impl Workload {
         Ok(producer.close()?)
     }
 
-    /// Leaves two transactions open, one of them with a group member. Then writes more behind them.
-    /// The clients are leaked, because dropping them would end their work.
+    /// Leaves two transactions open, one of them with a group member, and a reset unfinished. Then writes more behind
+    /// them. The clients are leaked, because dropping them would end their work.
     pub(crate) fn leave_transactions_open(&mut self, log: &Log) -> Result {
         let mut producer = log.transactional_producer("unfinished").open()?;
         let transaction = producer.begin()?;
@@ -117,6 +118,7 @@ impl Workload {
         mem::forget((producer, consumer));
         self.open_transactions = vec!["unfinished", "unfinished-pipeline"];
 
+        self.reset_running_group(log)?;
         self.write_more(log)
     }
 
@@ -265,6 +267,16 @@ impl Workload {
             consumer.try_poll()?;
         }
         Ok(consumer.close()?)
+    }
+
+    /// Resets a group whose member is processing a poll, and therefore does not release its partition.
+    fn reset_running_group(&mut self, log: &Log) -> Result {
+        let mut consumer = log.consumer("replayed").subscribe(["trimmed"]).open()?;
+        assert!(!consumer.poll(POLL_TIMEOUT)?.is_empty(), "the group has records left");
+        log.reset_running_group("replayed", ("trimmed", 0), OffsetResetTarget::Offset(Offset(21)))?;
+        self.offsets.insert(("replayed".into(), "trimmed-0".into()), (21, String::new()));
+        mem::forget(consumer);
+        Ok(())
     }
 
     fn send_samples(&mut self, producer: &Producer, partition: (&str, u32), count: usize) -> Result {
