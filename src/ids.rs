@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::types::{Timestamp, TopicId};
+use crate::types::TopicId;
 
 /// Identifies a partition. Unlike its name, the id changes if the topic is deleted and recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,16 +54,6 @@ pub(crate) struct IncarnationId(pub(crate) [u8; 16]);
 /// Identifies a cluster's metadata log. Formatting a cluster again gives it a new one, even with the same cluster id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MetadataLogId(pub(crate) [u8; 16]);
-
-impl MetadataLogId {
-    /// Turns a random UUID into one of version 7, which starts with its time of creation (RFC 9562). This release does
-    /// not read that time, but release `c2674e2a` does.
-    pub(crate) fn new(now: Timestamp, mut uuid: [u8; 16]) -> Self {
-        uuid[..6].copy_from_slice(&now.0.max(0).to_be_bytes()[2..]);
-        uuid[6] = (uuid[6] & 0x0f) | 0x70;
-        Self(uuid)
-    }
-}
 
 /// Identifies a Raft quorum, so that logs with separate histories are never merged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -43,7 +43,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     let clock = Arc::clone(&options.clock);
     let directory = options.directory.clone();
     let mut random = ClusterDirectory::id_generator(node_id, &*clock, options.seed);
-    let log_id = MetadataLogId::new(clock.wall(), random.uuid());
+    let log_id = MetadataLogId(random.uuid());
     let directory_id = DirectoryId(random.uuid());
 
     let standalone = NodeOptions { background_threads: false, cluster_id: None, ..options };

@@ -1,47 +1,84 @@
-//! Writes today's defaults into the configuration of topics that an earlier release has created.
+//! Migrates the topics that release `c2674e2a` or an earlier one has created, by storing today's defaults in them.
 //!
-//! Some defaults were different up to release `c2674e2a`. For example, `retention.ms` was seven days, and now there is
-//! no age limit. That release applies its own default to a topic that stores no value, so after a rollback it would
-//! delete records that this release keeps. A stored value means the same to both releases.
+//! Some defaults were different then. For example, `retention.ms` was seven days, and now there is no age limit. A log
+//! migrates its topics once when it opens.
 //!
-//! A log stores the defaults as soon as it opens, because a release that crashes early is the one that gets rolled
-//! back.
-//!
-//! The earlier release did not store a value that equalled its default, even if the application had set it. A topic
+//! Those releases did not store a value that equalled their default, even if the application had set it. A topic
 //! whose retention was set to seven days therefore looks like one without a setting, and loses its age limit. To undo
 //! that, the log remembers each topic's former configuration while it runs. If the application passes the same value to
 //! `Log::ensure_topic`, the topic gets it back.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::client::ControllerClient;
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, TopicConfig};
 use crate::error::Result;
+use crate::metadata::cache::MetadataCache;
 use crate::metadata::internal_topics::internal_topic_config;
 use crate::metadata::state_machine::{Command, MetadataImage, TopicImage, is_internal};
+use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
+use crate::runtime::scheduler::Scheduler;
 use crate::types::TopicId;
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
+/// The time between two attempts in a cluster.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const _: () = assert!(RETRY_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
+/// How long an attempt waits for the controller.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Migrates the topics of a log that has just opened. A standalone log makes one attempt at once. The node of a cluster
+/// waits in the background until it is active, and keeps trying until it has succeeded.
+pub(crate) fn start(
+    scheduler: &Arc<Scheduler>,
+    controller: &Arc<ControllerClient>,
+    metadata: &Arc<MetadataCache>,
+    former_configs: &Arc<FormerConfigs>,
+) {
+    let has_outdated_topics = |metadata: &MetadataCache| outdated_topics(&metadata.image()).next().is_some();
+    if controller.cluster().is_none() {
+        if has_outdated_topics(metadata) {
+            // A standalone controller answers at once, and only a closed log fails here.
+            let _ = scheduler.block_on(store_all(controller, &metadata.image(), former_configs));
+        }
+        return;
+    }
+    let executor = Arc::clone(scheduler.executor());
+    let controller = Arc::clone(controller);
+    let metadata = Arc::clone(metadata);
+    let former_configs = Arc::clone(former_configs);
+    let migration = async move {
+        let node = controller.env().node_id();
+        metadata.changed().until_true(|| metadata.image().active_node_epoch(node).is_some()).await;
+        while has_outdated_topics(&metadata) {
+            store_all(&controller, &metadata.image(), &former_configs).await;
+            executor.sleep(RETRY_INTERVAL).await;
+        }
+    };
+    scheduler.executor().spawn(migration).detach();
+}
+
 /// Returns the topics that do not store their defaults yet.
-pub(crate) fn outdated_topics(image: &MetadataImage) -> impl Iterator<Item = &TopicImage> {
+fn outdated_topics(image: &MetadataImage) -> impl Iterator<Item = &TopicImage> {
     // A read replica (a log that only reads another log's bucket) takes its settings from the bucket. An imported topic
     // already stores that it has no limits.
     let is_read_replica = image.bucket().is_some_and(|identity| identity.access == BucketAccess::ReadReplica);
     image.topics().filter(move |topic| topic.config.has_unstored_defaults() && !topic.imported && !is_read_replica)
 }
 
-/// Stores the defaults of all outdated topics. After a failure it tries the other topics, and returns the first error.
-pub(crate) async fn store_all(
-    controller: &ControllerClient,
-    image: &MetadataImage,
-    deadline: MonotonicTime,
-) -> Result<()> {
-    let mut result = Ok(());
+/// Stores the defaults of all outdated topics, and reports those for which that fails.
+async fn store_all(controller: &ControllerClient, image: &MetadataImage, former_configs: &FormerConfigs) {
+    former_configs.remember(image);
+    let deadline = controller.env().clock().monotonic().after(TIMEOUT);
     for topic in outdated_topics(image) {
-        result = result.and(store(controller, topic, deadline).await);
+        if let Err(error) = store(controller, topic, deadline).await {
+            report_error!(controller.env(), &error, "failed to store the default settings of a topic");
+        }
     }
-    result
 }
 
 async fn store(controller: &ControllerClient, topic: &TopicImage, deadline: MonotonicTime) -> Result<()> {
@@ -68,7 +105,8 @@ fn update_command(topic: &TopicImage, config: TopicConfig) -> Command {
     Command::UpdateTopicConfig { name: topic.name.clone(), fingerprint: topic.config.fingerprint(), config }
 }
 
-/// The configurations that topics had before they stored their defaults.
+/// The configurations that topics had before they stored their defaults. `Log::ensure_topic` uses them to give a topic
+/// a former default back, if the application asks for that value.
 #[derive(Debug)]
 pub(crate) struct FormerConfigs(Mutex<SortedMap<TopicId, TopicConfig>>);
 
@@ -77,7 +115,7 @@ impl FormerConfigs {
         Self(Mutex::new(SortedMap::new()))
     }
 
-    pub(crate) fn remember(&self, image: &MetadataImage) {
+    fn remember(&self, image: &MetadataImage) {
         let mut configs = self.0.lock();
         for topic in outdated_topics(image) {
             configs.insert(topic.id, topic.config.clone());
@@ -93,7 +131,7 @@ impl FormerConfigs {
         name: &str,
         requested: &TopicConfig,
     ) -> Result<Option<Command>> {
-        // Maintenance may not have seen the topic yet. This adds only topics that do not store their defaults, so it
+        // The migration may not have seen the topic yet. This adds only topics that do not store their defaults, so it
         // does not bring back a topic that was updated and then forgotten below.
         self.remember(image);
         let Some(topic) = image.topic(name) else { return Ok(None) };

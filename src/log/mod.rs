@@ -1179,9 +1179,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns the same errors as [`Log::reset_group_offsets`]. [`Error::GroupNotEmpty`] means that the members are
-    /// Kafka clients with `group.protocol=classic`, from which no partition can be taken, or that the group's
-    /// coordinator runs an earlier release. If the coordinator fails during the call, returns [`Error::TimedOut`] instead
-    /// of risking a second reset.
+    /// Kafka clients with `group.protocol=classic`, from which no partition can be taken. If the coordinator fails
+    /// during the call, returns [`Error::TimedOut`] instead of risking a second reset.
     #[doc(alias = "replay")]
     #[doc(alias = "skip")]
     pub fn reset_running_group<'a>(

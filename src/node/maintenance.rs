@@ -1,7 +1,7 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
 //! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints, erase
 //! the journal's copies of records, and scrub (verify stored records). They also store the current time, against which
-//! the next run checks its clock, and write today's default settings into the topics of earlier releases.
+//! the next run checks its clock.
 //!
 //! A process can end before retention is first due. Retention therefore *catches up*, which means that it runs outside
 //! its schedule. It does so when a log closes after a *short run* of less than [`SHORT_RUN`], and soon after opening if
@@ -17,7 +17,6 @@ use super::retention::{MAX_INITIAL_DELAY, RetentionManager};
 use super::retention_holds::HeldGroupOffsets;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::controller::client::ControllerClient;
-use crate::controller::stored_defaults::{self, FormerConfigs};
 use crate::directory::base_components::BaseComponents;
 use crate::directory::local_topics::{Topic, Topics};
 use crate::directory::log_manager::LogManager;
@@ -30,7 +29,7 @@ use crate::partition::MIN_CHECKPOINT_INTERVAL;
 use crate::partition::journal::ERASURE_INTERVAL;
 use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
 use crate::runtime::environment::Environment;
-use crate::runtime::scheduler::{Scheduler, Worker};
+use crate::runtime::scheduler::Worker;
 use crate::runtime::thread_group::{DiskJob, ThreadGroup};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
@@ -47,17 +46,10 @@ const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
 const SHORT_RUN: Duration = Duration::from_secs(60);
 const _: () =
     assert!(SHORT_RUN.as_millis() > MAX_INITIAL_DELAY.as_millis(), "a run could end without applying retention");
-/// The time between the attempts of [`Maintenance::start_storing_defaults`]. One success is not enough, because during
-/// a deploy a node of an earlier release can still create topics.
-const DEFAULTS_INTERVAL: Duration = Duration::from_secs(5);
-const _: () = assert!(DEFAULTS_INTERVAL.as_millis() < ERROR_LIFETIME.as_millis(), "a lasting error would expire");
-/// How long one of those attempts waits for the controller.
-const DEFAULTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {
     env: Arc<Environment>,
-    scheduler: Arc<Scheduler>,
     metadata: Arc<MetadataCache>,
     controller: Arc<ControllerClient>,
     log_manager: Arc<LogManager>,
@@ -67,10 +59,6 @@ pub(crate) struct Maintenance {
     opened_at: MonotonicTime,
     /// When retention must catch up, or `None` if no catch-up is pending.
     catch_up_at: Mutex<Option<MonotonicTime>>,
-    next_defaults_attempt: Mutex<MonotonicTime>,
-    /// The configurations that topics had before today's defaults were written into them. `Log::ensure_topic` uses them
-    /// to give a topic a former default back, if the application asks for that value.
-    former_configs: FormerConfigs,
 }
 
 struct Timers {
@@ -116,7 +104,6 @@ impl Maintenance {
         let scrubber = Scrubber::new(Arc::clone(&base.env), Arc::clone(base.log_manager.topics()), scrub);
         Self {
             env: Arc::clone(&base.env),
-            scheduler: Arc::clone(&base.scheduler),
             metadata: Arc::clone(&base.metadata),
             controller,
             log_manager: Arc::clone(&base.log_manager),
@@ -125,17 +112,11 @@ impl Maintenance {
             timers,
             opened_at: now,
             catch_up_at: Mutex::new(None),
-            next_defaults_attempt: Mutex::new(now),
-            former_configs: FormerConfigs::new(),
         }
     }
 
     pub(crate) const fn scrubber(&self) -> &Scrubber {
         &self.scrubber
-    }
-
-    pub(crate) const fn former_configs(&self) -> &FormerConfigs {
-        &self.former_configs
     }
 
     pub(crate) const fn retention(&self) -> &RetentionManager {
@@ -203,7 +184,6 @@ impl Maintenance {
             report_error!(self.env, &error, "failed to maintain the metadata log");
         }
         self.store_time_if_due(now);
-        self.start_storing_defaults();
         self.log_manager.report_journal_errors();
         self.report_topic_settings();
         self.scrub(now);
@@ -245,49 +225,9 @@ impl Maintenance {
         }
     }
 
-    /// Writes today's defaults into the topics that an earlier release has created. In a cluster, this does not wait
-    /// for the controller.
-    ///
-    /// A topic that stores no value for a setting follows the default of whichever release is running. For example,
-    /// `retention.ms` has no limit today, but would be seven days again after a rollback. A stored value is kept.
-    pub(crate) fn start_storing_defaults(&self) {
-        let image = self.metadata.image();
-        let mut next_attempt = self.next_defaults_attempt.lock();
-        let now = self.env.clock().monotonic();
-        if stored_defaults::outdated_topics(&image).next().is_none() || now < *next_attempt {
-            return;
-        }
-        let deadline = now.after(DEFAULTS_TIMEOUT);
-        *next_attempt = now.after(DEFAULTS_INTERVAL);
-        drop(next_attempt);
-        self.former_configs.remember(&image);
-        let controller = Arc::clone(&self.controller);
-        let store = async move {
-            if let Err(error) = stored_defaults::store_all(&controller, &image, deadline).await {
-                report_error!(controller.env(), &error, "failed to store the default settings of a topic");
-            }
-        };
-        if self.controller.cluster().is_some() {
-            self.scheduler.executor().spawn(store).detach();
-        } else {
-            // A standalone controller answers at once, and only a closed log fails here.
-            let _ = self.scheduler.block_on(store);
-        }
-    }
-
-    /// Stores the defaults of old topics, and the current time, against which the next run checks its clock. A failure
-    /// is only logged, because it loses no data. The former configurations are not remembered here, because they last
-    /// only until the log closes.
+    /// Stores the current time, against which the next run checks its clock. A failure is only logged, because it loses
+    /// no data.
     pub(crate) fn store_before_close(&self) {
-        let image = self.metadata.image();
-        let deadline = self.env.request_deadline();
-        let has_outdated_topics = stored_defaults::outdated_topics(&image).next().is_some();
-        if has_outdated_topics {
-            let store = stored_defaults::store_all(&self.controller, &image, deadline);
-            if let Err(error) = self.scheduler.block_on(store).flatten() {
-                trace::warn!(self.env, error = &error, "failed to store the default settings of a topic");
-            }
-        }
         if let Err(error) = self.run_if_open(|| self.env.clock_monitor().store(self.env.storage(), self.env.now())) {
             trace::warn!(self.env, error = &error, "failed to store the time");
         }

@@ -94,7 +94,7 @@ use crate::clock::{Clock, MonotonicTime};
 use crate::controller::client::{ControllerClient, ControllerMode};
 use crate::controller::producer_ids::ProducerIdManager;
 use crate::controller::standalone::StandaloneController;
-use crate::controller::stored_defaults::FormerConfigs;
+use crate::controller::stored_defaults::{self, FormerConfigs};
 use crate::coordinator::runtime::CoordinatorRuntime;
 use crate::directory::base_components::BaseComponents;
 use crate::directory::local_topics::{LocalTopics, Topic};
@@ -140,6 +140,7 @@ pub(crate) struct Node {
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
+    former_configs: Arc<FormerConfigs>,
     uploads: Option<Arc<UploadManager>>,
     unseen_failures: UnseenFailures,
     /// Set when [`Node::close`] starts, which is before the node is marked as closed.
@@ -192,7 +193,7 @@ impl Node {
             return Err(error);
         }
         node.scheduler.fail_on_application_panic(&options.panics);
-        node.maintenance.start_storing_defaults();
+        stored_defaults::start(&node.scheduler, &node.controller, &node.metadata, &node.former_configs);
         Ok(Arc::new(node))
     }
 
@@ -248,6 +249,7 @@ impl Node {
             groups,
             transactions,
             maintenance,
+            former_configs: Arc::new(FormerConfigs::new()),
             uploads,
             unseen_failures: UnseenFailures::default(),
             closing_reason: OnceLock::new(),
@@ -343,7 +345,7 @@ impl Node {
     }
 
     /// Runs the steps of a close for which the node must still serve requests. A repeated close calls this too, but
-    /// then neither stores the defaults and the time, nor applies retention, nor hands over leaderships.
+    /// then neither stores the time, nor applies retention, nor hands over leaderships.
     fn prepare_to_close(&self) -> Option<ShortRun> {
         // A commit that includes a consumer's offsets must finish before that consumer leaves its group.
         self.scheduler.finish_commits();
@@ -597,7 +599,7 @@ impl Node {
     }
 
     pub(crate) fn former_configs(&self) -> &FormerConfigs {
-        self.maintenance.former_configs()
+        &self.former_configs
     }
 
     pub(crate) fn retention(&self) -> &RetentionManager {

@@ -248,7 +248,7 @@ impl BatchHeader {
 
     /// Like [`Self::delete_horizon`], but treats the horizon `i64::MAX` as missing.
     ///
-    /// Release `c2674e2a` writes `i64::MAX` as the horizon if the topic keeps its tombstones for ever. Suppose that the
+    /// Release `c2674e2a` wrote `i64::MAX` as the horizon if the topic kept its tombstones for ever. Suppose that the
     /// topic later limits `delete_retention` to one day. With that horizon, the tombstones would still never expire.
     /// Because the horizon counts as missing, compaction replaces it with one that is a day ahead.
     pub(crate) fn limited_delete_horizon(&self) -> Option<Timestamp> {

@@ -1,8 +1,7 @@
 //! Compares the working tree with an earlier release, in what a program gets with default settings.
 //!
 //! Each run is a new process, and the two builds take turns. `benches/record release` builds this program with the
-//! library of the release, and passes it as the baseline. The default durability has changed since, so each row fixes
-//! its durability for both builds. Rows that do not name one use `Sync`, which is the default today.
+//! library of the release, and passes it as the baseline. Rows that do not name a durability use the default, `Sync`.
 
 mod growing_costs;
 mod readme_loop;

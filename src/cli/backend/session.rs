@@ -48,10 +48,6 @@ impl<'a> Session<'a> {
         }
         match attempt {
             Attempt::Finished(result) => result,
-            // The server has closed the connection at the first request, but answers one that every release knows.
-            Attempt::Closed(_) if self.responded_at.is_none() && self.knows_older_requests() => {
-                Err(format!("{} runs an earlier release, which lacks this command; upgrade it", self.address).into())
-            }
             Attempt::Closed(message) | Attempt::Unanswered(message) => Err(message.into()),
         }
     }
@@ -93,12 +89,6 @@ impl<'a> Session<'a> {
         self.connection = Some(connection);
         self.responded_at = Some(Instant::now());
         Attempt::Finished(result)
-    }
-
-    /// Returns whether the server responds to a request that every release has.
-    fn knows_older_requests(&self) -> bool {
-        let Ok(mut connection) = self.arguments.connect(self.address) else { return false };
-        matches!(connection.try_call(Client::status), Ok(_) | Err(AdminError::Rejected { .. }))
     }
 }
 

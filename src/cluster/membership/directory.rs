@@ -193,7 +193,7 @@ impl ClusterDirectory {
             return identity.write(log_dir);
         }
         let mut controller = QuorumController::open(log, node_id)?;
-        let log_id = MetadataLogId::new(clock.wall(), random.uuid());
+        let log_id = MetadataLogId(random.uuid());
         for command in bootstrap_commands(&config.id, node_id, log_id) {
             controller.call(clock.now(), command)?;
         }

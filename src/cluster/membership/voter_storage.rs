@@ -229,10 +229,10 @@ impl VoterStorage {
         };
         let mut controller = QuorumController::with_quorum(log, node_id, Arc::clone(&self.feed), Box::new(factory))?;
         // The id of this run marks the elections that the controller records. If this node turns out to be the first
-        // leader of a new cluster, the id also becomes part of the metadata log's id.
+        // leader of a new cluster, the id also becomes that of the metadata log.
         let run_id = self.random.uuid();
         controller.record_elections(u128::from_be_bytes(run_id));
-        let log_id = MetadataLogId::new(self.clock.wall(), run_id);
+        let log_id = MetadataLogId(run_id);
         controller.set_bootstrap_commands(bootstrap_commands(&self.cluster_id, node_id, log_id));
         let is_only_voter = is_only_voter(controller.raft_log(), local, is_only_founder);
         if is_only_voter {

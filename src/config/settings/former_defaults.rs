@@ -1,9 +1,8 @@
 //! The settings whose defaults were different up to release `c2674e2a`, which this file calls the *earlier release*.
 //!
-//! The earlier release applies its own default if a topic stores no value. For example, its `retention.ms` is seven
-//! days, whereas today's is unlimited. After a rollback, or as the leader during a deploy, it would delete records that
-//! the topic should keep. A topic therefore stores today's defaults for these settings. They go into the same list as
-//! the defaults of the server that created the topic.
+//! The earlier release applied its own default if a topic stored no value. For example, its `retention.ms` was seven
+//! days, whereas today's is unlimited. To differ from such a topic, a new one stores today's defaults for these
+//! settings. They go into the same list as the defaults of the server that created the topic.
 //!
 //! A topic that the earlier release has created does not store them yet, and `unstored_defaults` lists the missing
 //! keys. This release applies today's defaults to that topic, and stores them when the log opens.
@@ -45,13 +44,12 @@ impl TopicConfig {
         (defaults, unstored)
     }
 
-    /// Returns whether the topic has yet to store one of the changed defaults. This includes a setting with an
-    /// override, because the earlier release would apply its former default after a reset of that setting.
+    /// Returns whether the topic has yet to store one of the changed defaults.
     pub(crate) fn has_unstored_defaults(&self) -> bool {
         !self.unstored_defaults.is_empty()
     }
 
-    /// Returns each key for which this topic stores no value, with the default that the earlier release then applies.
+    /// Returns each key for which this topic stores no value, with the default that the earlier release applied.
     pub(crate) fn former_defaults(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         FORMER_DEFAULTS
             .into_iter()
@@ -87,7 +85,7 @@ impl TopicConfig {
         config
     }
 
-    /// Returns the weakest durability that a node of any release applies to this topic.
+    /// Returns the weakest durability with which any release can have written to this topic.
     pub(crate) fn weakest_durability(&self) -> Durability {
         let has_former_default = self.former_defaults().any(|(key, _)| key == DURABILITY);
         // `flush.ms` and `flush.messages` select `Durability::Sync`, whatever the default is.

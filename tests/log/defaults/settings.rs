@@ -64,7 +64,7 @@ fn tombstones_stay_unless_the_topic_names_a_limit() {
     assert!(!machine.values().contains(&None));
 }
 
-/// The previous release gives the tombstones of a topic without a limit the largest possible horizon.
+/// Release `c2674e2a` gave the tombstones of a topic without a limit the largest possible horizon.
 #[test]
 fn named_limit_replaces_an_unlimited_horizon() {
     let almost_unlimited = Duration::from_millis(i64::MAX.unsigned_abs() - 1);
@@ -96,7 +96,7 @@ fn hold_keeps_tombstones_until_its_groups_have_read_them() {
     }
 }
 
-/// The previous release applies its own defaults to whatever the metadata leaves out.
+/// A topic without these values is taken for one that release `c2674e2a` has created.
 #[test]
 fn topic_stores_the_defaults_that_have_changed() {
     let machine = Machine::new(TopicConfig::new());

@@ -89,7 +89,7 @@ impl Rivalry<'_> {
             return None;
         }
         let voters: SortedSet<_> = self.connection.locator().voters().into_iter().collect();
-        let roster = Roster { log_id, members, running, has_one_voter: voters.len() == 1 };
+        let roster = Roster { log_id, members, running, reserved: false };
         Some(Membership { roster, voters })
     }
 

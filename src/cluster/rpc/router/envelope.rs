@@ -21,8 +21,7 @@
 //!
 //! If a node rejects a call from another cluster with the same cluster id, it then sends a [`Membership`] frame, from
 //! which the caller can tell whether its own cluster must stop. That frame continues with the stored forms of the
-//! roster (the cluster's nodes) and the voters, each after its `u32` length. Release `c2674e2a` neither sends nor reads
-//! the voters.
+//! roster (the cluster's nodes) and the voters, each after its `u32` length.
 //!
 //! A [`Fragment`] continues with its `u32` index, the `u32` number of fragments, and a part of another frame.
 //!
@@ -44,7 +43,6 @@ use super::rivals::Membership;
 use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::ids::MetadataLogId;
 use crate::protocol::{Encoded, Request, request_name, stored};
-use crate::util::collections::SortedSet;
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
 pub(super) const VERSIONS: RangeInclusive<u16> = 5..=5;
@@ -380,11 +378,7 @@ pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Deco
     // A *rival* is another cluster with the same cluster id.
     if kind == ROSTER && own_cluster.is_rival(&cluster) {
         let roster = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
-        // The frame of release `c2674e2a` ends after the roster.
-        let mut voters = SortedSet::new();
-        if reader.remaining > 0 {
-            voters = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
-        }
+        let voters = stored::decode(&reader.bytes(MAX_ROSTER_BYTES)?).ok()?;
         return Some(Decoded::Membership(call, Membership { roster, voters }));
     }
     if !VERSIONS.contains(&version) || own_cluster.is_foreign(&cluster) {
@@ -501,30 +495,5 @@ impl FrameReader {
         let error_details = self.bytes(MAX_PAYLOAD_BYTES)?;
         self.remaining = 0;
         Some(Encoded { body: std::mem::take(&mut self.chunks).into(), error_details })
-    }
-}
-
-#[cfg(all(test, not(loom)))]
-mod tests {
-    use super::*;
-    use crate::cluster::rpc::router::Roster;
-    use crate::types::NodeId;
-
-    #[test]
-    fn membership_is_decoded_with_and_without_its_voters() {
-        let cluster = |id| ClusterIdentity { cluster_id: "test".to_owned(), log_id: Some(MetadataLogId([id; 16])) };
-        let nodes: SortedSet<_> = [NodeId(1)].into_iter().collect();
-        let log_id = MetadataLogId([1; 16]);
-        let roster = Roster { log_id, members: nodes.clone(), running: nodes.clone(), has_one_voter: true };
-        let mut previous_release = start_header(ROSTER, CallId::default(), &cluster(1));
-        put_bytes(&mut previous_release, &stored::encode(&roster));
-        let current = encode_membership(CallId::default(), &cluster(1), &Membership { roster, voters: nodes });
-        // The previous release reads the same fields, and ignores the rest of the frame.
-        assert!(current.to_bytes()[4..].starts_with(&previous_release[4..]));
-
-        for (frame, voter_count) in [(current, 1), (seal(previous_release, Vec::new()), 0)] {
-            let Some(Decoded::Membership(_, membership)) = decode(frame, &cluster(2)) else { panic!("malformed") };
-            assert_eq!((membership.roster.members.len(), membership.voters.len()), (1, voter_count));
-        }
     }
 }

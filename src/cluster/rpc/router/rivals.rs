@@ -24,8 +24,8 @@ stored_struct! {
         pub(crate) members: SortedSet<NodeId>,
         /// The members that have just responded as nodes of this cluster.
         pub(crate) running: SortedSet<NodeId>,
-        /// Whether the cluster has a single voter. This build only sends it, for nodes of release `c2674e2a`.
-        pub(crate) has_one_voter: bool,
+        /// Has no meaning. Release `d1b7c0bc` cannot decode a roster without this byte.
+        pub(crate) reserved: bool,
     }
 }
 
@@ -33,7 +33,6 @@ stored_struct! {
 #[derive(Clone, Debug)]
 pub(crate) struct Membership {
     pub(crate) roster: Roster,
-    /// Empty if the node runs release `c2674e2a`, which sends only the roster.
     pub(crate) voters: SortedSet<NodeId>,
 }
 

@@ -24,8 +24,7 @@
 //! the id B at version 15. If A was an election, the position is now (15, A). If A was a registration, it is (15, B).
 //! The history stores (15, B), followed by (15, A).
 //!
-//! Release `c2674e2a` must be able to read the history, and that release uses only the last entry of each version. The
-//! history therefore stores what it has learned as pairs of entries with the same version:
+//! The history has no field for what it has learned, and stores that as pairs of entries with the same version:
 //!
 //! | Pair | Meaning |
 //! |---|---|

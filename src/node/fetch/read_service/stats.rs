@@ -44,8 +44,7 @@ pub(crate) struct LeaderStats {
     /// During a reassignment, the offset up to which all target replicas have copied the log.
     pub(crate) copied_offset: Option<Offset>,
     pub(crate) location: OffsetLocation,
-    /// The local segments, oldest first, each with the time of its last write. A leader of an earlier release leaves
-    /// this empty.
+    /// The local segments, oldest first, each with the time of its last write.
     pub(crate) segments: Vec<(SegmentSummary, Timestamp)>,
 }
 

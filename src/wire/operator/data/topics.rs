@@ -10,12 +10,12 @@ use crate::node::fetch::partition_client::RetryPolicy;
 use crate::node::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
 use crate::partition::SegmentSummary;
 use crate::types::{IsolationLevel, Offset, Timestamp};
+use crate::wire::admin;
 use crate::wire::context::RequestContext;
 use crate::wire::context::audit::{Scope, audited};
 use crate::wire::operator::messages::{DeleteRecords, FindOffset, GetPartitions, GetSegments, GetTopics, Response};
 use crate::wire::operator::status::{PartitionInfo, TopicInfo};
 use crate::wire::security::{Operation, Resource};
-use crate::wire::{admin, codes};
 
 /// Asks a leader for its log start offset, high watermark and other bounds. The offset to locate is beyond the end of
 /// every log. The leader therefore reads no records, and confirms that it is still the leader before it responds.
@@ -111,14 +111,7 @@ impl Handle for GetSegments {
         let spec = LocateSpec { lists_segments: true, ..LOCATE_END };
         let queries = vec![PartitionQuery::new(topic.id, name.partition, Some(spec))];
         let results = leader_stats(context, queries, RetryPolicy::Until(context.deadline())).await?;
-        let segments = only(results)?.segments;
-        // Every partition has a segment, so the leader has ignored `lists_segments`.
-        if segments.is_empty() {
-            let message =
-                format!("the leader of {name} runs an earlier release, which cannot list segments; upgrade it");
-            return Err(codes::with_message(&codes::UNSUPPORTED_VERSION, message));
-        }
-        Ok(segments)
+        Ok(only(results)?.segments)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of servers that are down, hung, too old or lost, and of missing permissions.
+//! Tests of servers that are down, hung or lost, and of missing permissions.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +9,6 @@ use std::thread;
 use crate::Workspace;
 use crate::serve::serve;
 
-const FIRST_KEY_FOR_TOPICS: i16 = 10_517;
 const PRODUCE_KEY: i16 = 10_523;
 
 /// What a proxy does with a request.
@@ -59,9 +58,8 @@ fn unusable_server_gets_a_clear_message() {
     let workspace = Workspace::with_orders(1);
     let (_server, address) = serve(&workspace, "");
     workspace.fails("topics --server 0", "cannot connect to 127.0.0.1:0");
-    for (action, expected) in [(Action::Close, "runs an earlier release"), (Action::Hang, "did not respond within")] {
-        let choose = move |key| if key < FIRST_KEY_FOR_TOPICS { Action::Forward } else { action };
-        let address = proxy(address.clone(), choose);
+    for (action, expected) in [(Action::Close, "closed the connection"), (Action::Hang, "did not respond within")] {
+        let address = proxy(address.clone(), move |_| action);
         let timeout = if action == Action::Hang { "100ms" } else { "30s" };
         for line in ["groups", "delete-topic orders --write"] {
             workspace.fails(&format!("{line} --server {address} --timeout {timeout}"), expected);
