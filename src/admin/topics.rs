@@ -1,6 +1,6 @@
 //! The results of topic administration, and the implementation of describing and configuring a topic.
 
-use crate::config::{ConfigDifference, TopicConfig};
+use crate::config::{ConfigDifference, Protection, TopicConfig};
 use crate::error::{Error, Result};
 use crate::metadata::state_machine::{Command, Reply};
 use crate::node::Node;
@@ -9,6 +9,7 @@ use crate::node::fetch::read_service::PartitionQuery;
 use crate::partition::PartitionStats;
 use crate::types::{PartitionState, TopicId};
 use crate::util::collections::SortedMap;
+use crate::util::trace;
 
 /// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
 #[derive(Clone, Debug)]
@@ -136,4 +137,19 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
         unavailable: unavailable.into_iter().collect(),
         uncleanable,
     })
+}
+
+/// Logs each setting in which the topic `name` keeps or protects less than `requested` asks for.
+pub(crate) fn warn_of_weaker_settings(node: &Node, name: &str, requested: &TopicConfig) {
+    let image = node.metadata().image();
+    let Some(topic) = image.topic(name) else { return };
+    for difference in topic.config.weaker_settings(requested, &Protection::of(&topic.config)) {
+        let ConfigDifference { setting, existing, requested } = difference;
+        let [existing, requested] = [existing, requested].map(|value| value.unwrap_or_else(|| "the default".into()));
+        trace::warn!(
+            node.env(),
+            topic = name,
+            "topic {name} keeps {setting}={existing}, which is less than the {requested} that the application asks for"
+        );
+    }
 }

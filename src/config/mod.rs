@@ -53,7 +53,8 @@ use crate::types::named_variants;
 
 #[cfg(feature = "log")]
 pub(crate) use self::{
-    settings::StoredTopicConfig, topic::MAX_PARTITIONS, topic::SettingValues, topic::default_min_isr,
+    settings::Protection, settings::StoredTopicConfig, topic::MAX_PARTITIONS, topic::SettingValues,
+    topic::default_min_isr,
 };
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};

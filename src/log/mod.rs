@@ -514,9 +514,14 @@ impl Log {
     /// minute after the upgrade gives the topic such a value back, if `config` sets it.
     ///
     /// The topic must keep and protect its records at least as well as each setting that `config` sets, even to
-    /// its default value. This covers retention and holds, the cleanup policy and the delays of compaction, durability
-    /// and flushing, the replica counts, unclean elections, the expiration of producer ids, and uploads. All other
-    /// differences are only reported.
+    /// its default value, or must have done so earlier. This covers retention and holds, the cleanup policy and the
+    /// delays of compaction, durability and flushing, the replica counts, unclean elections, the expiration of producer
+    /// ids, and uploads. All other differences are only reported.
+    ///
+    /// For example, a service creates a topic with a retention of 7 days, and an operator shortens it to 1 day. The
+    /// service's next call succeeds, leaves the retention at 1 day, lists the difference and logs a warning. A call
+    /// that asks for 30 days fails. A topic that was restored from an object store has lost its earlier configurations,
+    /// so its settings cause only warnings.
     ///
     /// If `config` sets a retention time or size, the cleanup policy is checked too, even if `config` does not set it.
     /// For example, a `config` that only asks for seven days of retention fails on a compacted topic, because
@@ -525,8 +530,8 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::InvalidPartitions`] if the topic exists with fewer partitions. Use [`Log::increase_partitions_to`].
-    /// - [`Error::InvalidConfig`] if it exists and keeps or protects less than `config` asks for. Change it with
-    ///   [`Log::set_topic_config`], or accept it by passing its value.
+    /// - [`Error::InvalidConfig`] if it exists and has always kept or protected less than `config` asks for. Change it
+    ///   with [`Log::set_topic_config`], or accept it by passing its value.
     /// - The other errors of [`Log::create_topic`].
     #[expect(clippy::needless_pass_by_value, reason = "takes the same arguments as `create_topic`")]
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
@@ -544,7 +549,10 @@ impl Log {
             reply = ensure()?;
         }
         match reply {
-            Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
+            Reply::AlreadyExists { differences, .. } => {
+                topics::warn_of_weaker_settings(self.node(), name, &config);
+                Ok(EnsureTopicResult { created: false, differences })
+            }
             Reply::Created { .. } => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
             _ => Err(Reply::UNEXPECTED),
         }

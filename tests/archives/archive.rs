@@ -23,6 +23,12 @@ pub(crate) fn list() -> &'static (Vec<PackedArchive>, Vec<String>) {
     &LISTING
 }
 
+/// Returns the archive with a name such as `89bd558e/grown`.
+pub(crate) fn unpack(name: &str) -> Archive {
+    let (archives, _) = list();
+    archives.iter().find(|archive| archive.name == name).unwrap().unpack()
+}
+
 fn read_listing() -> (Vec<PackedArchive>, Vec<String>) {
     let mut archives = Vec::new();
     let mut problems = Vec::new();

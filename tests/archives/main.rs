@@ -16,6 +16,7 @@ mod archive;
 mod boot;
 mod cluster;
 mod contents;
+mod ensured_topics;
 mod other_formats;
 mod partition;
 mod rows;

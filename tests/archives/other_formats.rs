@@ -15,7 +15,7 @@ use taffrail::tiering::RestoreMode;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ClusterConfig, Error, ErrorKind, Log, LogBuilder, NodeId, Partition, Result};
 
-use crate::archive::{self, Archive, PackedArchive};
+use crate::archive::{self, Archive, PackedArchive, unpack};
 use crate::catch_failure;
 use crate::tools::Bucket;
 
@@ -131,11 +131,6 @@ fn directories_from_before_the_first_release_are_refused_unchanged() {
         }
         assert_refused(&disk, role, "read the records with that build");
     }
-}
-
-fn unpack(name: &str) -> Archive {
-    let (archives, _) = archive::list();
-    archives.iter().find(|archive| archive.name == name).unwrap().unpack()
 }
 
 fn latest_archives() -> impl Iterator<Item = Archive> {

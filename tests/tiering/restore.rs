@@ -921,3 +921,16 @@ fn refused_restore_keeps_the_mark_of_an_unfinished_one() {
     assert_eq!(problem(fixture.builder("/new").restore_from_store(TakeOver)), TierProblem::Missing);
     assert_eq!(directory_problem(fixture.builder("/new").open()), LogDirProblem::UnfinishedRestore);
 }
+
+#[test]
+fn restored_service_starts_with_the_retention_that_an_operator_had_chosen() {
+    let requested = tiered_topic().set("retention.ms", "604800000").unwrap();
+    let (fixture, log) = uploaded(requested.clone(), 10);
+    log.set_topic_config(TOPIC, TopicConfig::new().set("retention.ms", "86400000").unwrap()).unwrap();
+    fixture.run(&log, 5);
+    log.close().unwrap();
+
+    let (restored, _) = fixture.builder("/restored").restore_from_store(TakeOver).unwrap();
+    let differences = restored.ensure_topic(TOPIC, requested).unwrap().differences;
+    assert_eq!(differences[0].existing.as_deref(), Some("86400000"), "{differences:?}");
+}

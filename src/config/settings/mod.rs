@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 
+pub(crate) use protection::Protection;
 #[cfg(feature = "serde")]
 pub use serialization::Settings;
 pub(crate) use stored::StoredTopicConfig;

@@ -242,8 +242,8 @@ fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u3
     Ok((vec![Event::TopicCreated { name, id, config, imported: true }], Reply::Created { id }))
 }
 
-/// Fails if the topic has fewer partitions than `config`, or retains or protects records less than `config` asks for.
-/// Otherwise replies with the settings that differ.
+/// Fails if the topic has fewer partitions than `config`, or has never kept or protected its records as well as
+/// `config` asks for. Otherwise replies with the settings that differ.
 fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {
     config.validate()?;
     if topic.config.partitions < config.partitions {
@@ -256,7 +256,7 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
         Some(original) => original.applied_to(&topic.config),
         None => topic.config.clone(),
     };
-    if let Some(ConfigDifference { setting, existing, requested }) = current.weaker_setting(&config) {
+    if let Some(ConfigDifference { setting, existing, requested }) = image.unmet_request(topic, &current, &config) {
         let [existing, requested] = [existing, requested].map(|value| value.unwrap_or_else(|| "the default".into()));
         let method =
             if setting == "replication.factor" { "Cluster::set_replication_factor" } else { "Log::set_topic_config" };

@@ -40,6 +40,7 @@ pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<E
     } else {
         events.push(Event::TopicCreated { name, id, config, imported: false });
         events.extend(original_replicas.and_then(|counts| counts.to_setting(id)).map(Event::SettingChanged));
+        events.push(Event::SettingChanged(super::image::former_protection::mark_as_unknown(id)));
     }
     let current_tier = existing.and_then(|topic| topic.tier);
     if let Some(tier) = tier

@@ -5,6 +5,7 @@ mod close;
 mod groups;
 mod invalid_input;
 mod late_commits;
+mod operator_changes;
 mod stats;
 mod stored_positions;
 mod topic_deletion;

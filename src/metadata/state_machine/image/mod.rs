@@ -8,6 +8,7 @@
 
 pub(super) mod capacity;
 pub(super) mod format_1;
+pub(super) mod former_protection;
 mod grown_topics;
 pub(super) mod original_cluster;
 pub(super) mod settings;
@@ -512,11 +513,7 @@ impl MetadataImage {
                 self.insert(topic);
             }
             Event::PartitionsAdded { id, total } => self.update(*id, |topic| topic.config.partitions = *total),
-            Event::ConfigChanged { id, config } => self.update(*id, |topic| {
-                topic.set_config(config);
-                topic.imported = false;
-                topic.sync_history = topic.sync_history.min(topic.sync_history_of_config());
-            }),
+            Event::ConfigChanged { id, config } => self.change_config(*id, config),
             Event::TopicDeleted { id } => self.delete(*id),
             Event::DeletionCompleted { id } => {
                 self.pending_deletions.remove(id);
@@ -556,6 +553,15 @@ impl MetadataImage {
         }
         self.update_tiers_after(event);
         debug_invariant!(self.topic_ids.len() == self.topics.len(), "each topic has one name");
+    }
+
+    fn change_config(&mut self, id: TopicId, config: &TopicConfig) {
+        self.remember_protection(id, config);
+        self.update(id, |topic| {
+            topic.set_config(config);
+            topic.imported = false;
+            topic.sync_history = topic.sync_history.min(topic.sync_history_of_config());
+        });
     }
 
     fn enable_cluster(&mut self, log_id: MetadataLogId) {
@@ -619,6 +625,7 @@ impl MetadataImage {
 
     fn delete(&mut self, id: TopicId) {
         self.retire_tier(id);
+        self.forget_protection(id);
         let Some(topic) = self.topics.remove(&id) else { return };
         self.topic_ids.remove(topic.name.as_str());
         if self.recently_deleted.len() >= MAX_RECENTLY_DELETED {

@@ -30,7 +30,16 @@ impl Settings {
 
     /// Returns the entities that have the setting `name` in ascending order, each with its value.
     pub(crate) fn entities(&self, name: SettingName) -> impl Iterator<Item = (&str, &str)> {
-        let prefix = name.key("");
+        self.entities_below(name, "")
+    }
+
+    /// Like [`Self::entities`], for those that start with `prefix`. Returns each without the prefix.
+    pub(crate) fn entities_below<'a>(
+        &'a self,
+        name: SettingName,
+        prefix: &str,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        let prefix = name.key(prefix);
         self.entries.range(prefix.clone()..).map_while(move |(key, value)| {
             let entity = key.strip_prefix(&prefix)?;
             Some((entity, value.as_str()))
