@@ -357,7 +357,7 @@ impl PartitionConfig {
     }
 
     /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
-    /// (unlimited).
+    /// (unlimited). This does not apply to the timestamp that the library gives a record which has none.
     #[doc(alias = "message.timestamp.before.max.ms")]
     pub const fn max_timestamp_before(mut self, limit: Option<Duration>) -> Self {
         self.max_timestamp_before = limit;
@@ -365,7 +365,7 @@ impl PartitionConfig {
     }
 
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
-    /// `None` (unlimited).
+    /// `None` (unlimited). This does not apply to the timestamp that the library gives a record which has none.
     #[doc(alias = "message.timestamp.after.max.ms")]
     pub const fn max_timestamp_after(mut self, limit: Option<Duration>) -> Self {
         self.max_timestamp_after = limit;

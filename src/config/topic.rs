@@ -473,11 +473,12 @@ partition_setters! {
     #[doc(alias = "message.timestamp.type")]
     timestamp_type: TimestampType;
     /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
-    /// (unlimited).
+    /// (unlimited). This does not apply to the timestamp that the library gives a record which has none.
     #[doc(alias = "message.timestamp.before.max.ms")]
     max_timestamp_before: Option<Duration>;
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
-    /// 1 hour (KIP-1030). `None` means unlimited.
+    /// 1 hour (KIP-1030). `None` means unlimited. This does not apply to the timestamp that the library gives a record
+    /// which has none.
     #[doc(alias = "message.timestamp.after.max.ms")]
     max_timestamp_after: Option<Duration>;
     /// Sets the delay before a batch is synced if no caller waits for it. If the durability setting requires a sync,

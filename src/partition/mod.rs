@@ -126,7 +126,7 @@ pub(crate) use self::{
 
 pub(crate) use self::write::{
     decompression_slots::{DecompressionSlots, LARGE_SLOTS, SMALL_SLOTS},
-    log_validator::{LocalBatch, ValidatedBatch},
+    log_validator::{GivenTimestamps, LocalBatch, ValidatedBatch},
 };
 #[cfg(feature = "log")]
 pub(crate) use self::{

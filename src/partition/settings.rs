@@ -215,10 +215,7 @@ impl AtomicSettings {
         if self.uses_log_append_time() {
             return Ok(Some(clock.wall()));
         }
-        if let Some((min, max)) = batch.timestamp_range() {
-            // The builder gives records without a timestamp the system time, which can be ahead of a custom `clock`.
-            // If `max` is that system time, check 0 instead, so that the batch is not rejected as being in the future.
-            let max = if batch.system_timestamp() == Some(max) { Timestamp(0) } else { max };
+        if let Some((min, max)) = batch.given_timestamps() {
             self.check_timestamps(min, max, clock)?;
         }
         Ok(None)

@@ -220,7 +220,7 @@ impl Producer {
     ///   [`Error::UnknownPartition`] if the destination does not exist.
     /// - [`Error::InvalidName`] if the topic is internal.
     /// - [`Error::NullKey`] if the topic is compacted and the record has no key.
-    /// - [`Error::InvalidTimestamp`] if the timestamp is out of range.
+    /// - [`Error::InvalidTimestamp`] if the record has a timestamp that is out of range.
     /// - [`Error::BatchTooLarge`] or
     ///   [`Error::DecompressedSizeExceeded`] if the record exceeds the topic's
     ///   size limits.
@@ -542,7 +542,7 @@ impl Producer {
         let Self { context, accumulator, .. } = self;
         let failure_count = context.failure_count();
         let route = &destination.route;
-        let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall());
+        let timestamp = record.timestamp.unwrap_or_else(|| context.node.clock().wall().max(Timestamp(0)));
         let mut buffer = None;
         let mut choice = destination.choice;
         loop {

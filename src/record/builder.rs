@@ -86,7 +86,8 @@ impl<'a> Record<'a> {
     /// Sets the timestamp, in milliseconds since the Unix epoch.
     ///
     /// The default is the current time. A [`BatchBuilder`] reads it once per batch, from the system clock unless the
-    /// builder comes from [`Partition::batch_builder`](crate::Partition::batch_builder).
+    /// builder comes from [`Partition::batch_builder`](crate::Partition::batch_builder). A topic's limits on timestamps
+    /// apply only to one that is set here.
     #[inline]
     pub const fn timestamp(mut self, timestamp: Timestamp) -> Self {
         self.timestamp = Some(timestamp);
@@ -213,14 +214,13 @@ impl fmt::Debug for BatchBuilder {
 struct BatchState {
     count: u32,
     base_timestamp: Timestamp,
-    min_timestamp: Timestamp,
     max_timestamp: Timestamp,
+    /// The smallest and the largest of the timestamps that the records came with.
+    given_timestamps: Option<(Timestamp, Timestamp)>,
     /// The index of the first record with a null key.
     first_null_key: Option<u32>,
     /// The timestamp for records that have none. Unless a caller has set it, the first such record reads the clock.
     default_timestamp: Option<Timestamp>,
-    /// The time read from the system clock, if a record had no timestamp and no default was set.
-    system_timestamp: Option<Timestamp>,
     producer: Option<ProducerFields>,
     transactional: bool,
     base_offset: Offset,
@@ -262,9 +262,10 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the timestamp for records that are subsequently pushed to this batch without one.
+    /// Sets the timestamp for records that are subsequently pushed to this batch without one. A time before 1970
+    /// becomes zero.
     pub(crate) fn default_timestamp(&mut self, timestamp: Timestamp) {
-        self.batch.default_timestamp = Some(timestamp);
+        self.batch.default_timestamp = Some(timestamp.max(Timestamp(0)));
     }
 
     /// Sets the id and epoch of the idempotent producer, and the sequence number of the batch's first record.
@@ -291,19 +292,12 @@ impl BatchBuilder {
         self.encoder.unseal();
     }
 
-    /// Returns the time that the builder read from the system clock for records without a timestamp, if it did.
-    pub(crate) fn system_timestamp(&self) -> Option<Timestamp> {
-        self.batch.system_timestamp
-    }
-
     /// Returns the time for a record that has no timestamp.
-    fn read_clock(&mut self) -> Timestamp {
-        if let Some(clock) = &self.clock {
-            return clock.wall().max(Timestamp(0));
+    fn read_clock(&self) -> Timestamp {
+        match &self.clock {
+            Some(clock) => clock.wall().max(Timestamp(0)),
+            None => SystemClock.wall(),
         }
-        let now = SystemClock.wall();
-        self.batch.system_timestamp = Some(now);
-        now
     }
 
     /// Appends a record to the batch.
@@ -443,13 +437,17 @@ impl BatchBuilder {
         self.batch.first_null_key
     }
 
-    /// Returns the smallest and largest record timestamps.
+    /// Returns the largest timestamp of any record.
     #[inline]
-    pub(crate) fn timestamp_range(&self) -> Option<(Timestamp, Timestamp)> {
-        if self.batch.count == 0 {
-            return None;
-        }
-        Some((self.batch.min_timestamp, self.batch.max_timestamp))
+    pub(crate) fn max_timestamp(&self) -> Option<Timestamp> {
+        (self.batch.count > 0).then_some(self.batch.max_timestamp)
+    }
+
+    /// Returns the smallest and the largest of the timestamps that the records came with. A partition's limits apply
+    /// only to those, because the application cannot correct a timestamp that the library has read from a clock.
+    #[inline]
+    pub(crate) fn given_timestamps(&self) -> Option<(Timestamp, Timestamp)> {
+        self.batch.given_timestamps
     }
 }
 
@@ -459,15 +457,13 @@ impl BatchState {
     fn track_record(&mut self, record: &Record<'_>, timestamp: Timestamp) {
         if self.count == 0 {
             self.base_timestamp = timestamp;
-            self.min_timestamp = timestamp;
-            self.max_timestamp = timestamp;
-        } else if timestamp > self.max_timestamp {
-            self.max_timestamp = timestamp;
-        } else if timestamp < self.min_timestamp {
-            self.min_timestamp = timestamp;
         }
-        // Later records without a timestamp reuse this one, so that the clock is read at most once per batch.
-        if record.timestamp.is_none() {
+        self.max_timestamp = self.max_timestamp.max(timestamp);
+        if record.timestamp.is_some() {
+            let (min, max) = self.given_timestamps.unwrap_or((timestamp, timestamp));
+            self.given_timestamps = Some((min.min(timestamp), max.max(timestamp)));
+        } else {
+            // Later records without a timestamp reuse this one, so that the clock is read at most once per batch.
             self.default_timestamp = Some(timestamp);
         }
         if record.key.is_none() && self.first_null_key.is_none() {
@@ -557,15 +553,15 @@ mod tests {
     #[test]
     fn tracks_timestamp_range_and_first_null_key() {
         let mut builder = BatchBuilder::new();
-        assert_eq!((builder.timestamp_range(), builder.first_null_key()), (None, None));
+        assert_eq!((builder.given_timestamps(), builder.first_null_key()), (None, None));
         assert!(builder.sealed_bytes_mut().is_empty());
         builder.push(&Record::new("1").key("a").timestamp(Timestamp(T0))).unwrap();
         builder.push(&Record::new("2").timestamp(Timestamp(T0 - 5))).unwrap();
         builder.push(&Record::new("3").timestamp(Timestamp(T0 + 5))).unwrap();
-        assert_eq!(builder.timestamp_range(), Some((Timestamp(T0 - 5), Timestamp(T0 + 5))));
+        assert_eq!(builder.given_timestamps(), Some((Timestamp(T0 - 5), Timestamp(T0 + 5))));
         assert_eq!(builder.first_null_key(), Some(1));
         builder.clear();
-        assert_eq!((builder.timestamp_range(), builder.first_null_key()), (None, None));
+        assert_eq!((builder.given_timestamps(), builder.first_null_key()), (None, None));
     }
 
     #[test]
@@ -618,9 +614,9 @@ mod tests {
         builder.default_timestamp(Timestamp(T0));
         builder.push(&Record::new("1")).unwrap();
         builder.push(&Record::new("2")).unwrap();
-        assert_eq!(builder.timestamp_range(), Some((Timestamp(T0), Timestamp(T0))));
+        assert_eq!((builder.max_timestamp(), builder.given_timestamps()), (Some(Timestamp(T0)), None));
         builder.clear();
         builder.push(&Record::new("3")).unwrap();
-        assert!(builder.timestamp_range().unwrap().0 > Timestamp(T0), "clear should reset the default timestamp");
+        assert!(builder.max_timestamp().unwrap() > Timestamp(T0), "clear should reset the default timestamp");
     }
 }

@@ -42,7 +42,7 @@ use crate::directory::local_topics::Topic;
 use crate::directory::replica::Replica;
 use crate::error::{Error, OtherError, Result};
 use crate::metadata::state_machine::is_internal;
-use crate::partition::{DecompressionSlots, Partition};
+use crate::partition::{DecompressionSlots, GivenTimestamps, Partition};
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,
@@ -228,7 +228,10 @@ fn check_batches(context: &RequestContext, request: &ProduceRequest, deadline: M
                         condition: None,
                         retry_age: None,
                         deadline,
-                        source: BatchSource::Remote { recompression: recompression(&target.topic, &batch.records) },
+                        source: BatchSource::Remote {
+                            recompression: recompression(&target.topic, &batch.records),
+                            given: GivenTimestamps::All,
+                        },
                     };
                     batches.push((Arc::clone(replica), batch.records.clone(), options));
                     positions.push(BatchPosition { topic: topic_position, partition: partition_position });

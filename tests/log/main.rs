@@ -16,6 +16,7 @@ mod footprint;
 mod idle;
 mod journal_erasure;
 mod naive_application;
+mod own_timestamps;
 mod producer;
 mod read_only;
 mod reader;

@@ -84,6 +84,7 @@ impl ProduceClient {
     /// Adds a batch to the latest request for its leader, if that request is unsent and has room. Otherwise, creates a
     /// request.
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
+        let (min_given_timestamp, max_given_timestamp) = batch.given_timestamps().unzip();
         let data = PartitionProduceData {
             index: to.partition,
             records: Bytes::copy_from_slice(batch.encode()?),
@@ -91,6 +92,9 @@ impl ProduceClient {
             is_pipelined: to.is_pipelined,
             condition: to.condition.map(encode_condition),
             retry_age_ms: to.retry_age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX)),
+            lists_given_timestamps: true,
+            min_given_timestamp,
+            max_given_timestamp,
         };
         let mut requests = self.requests.lock();
         let latest = requests.latest.entry(to.leader.node).or_default();

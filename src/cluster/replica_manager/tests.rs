@@ -202,7 +202,9 @@ fn append_as_client(node: &Fixture) -> AppendTicket {
     batch.push(&Record::new("a").timestamp(Timestamp(0))).unwrap();
     let replica = node.replicas[0].cluster().unwrap();
     let validator = replica.partition().validator().unwrap();
-    let batch = validator.validate(batch.encode().unwrap(), None, &DecompressionSlots::default()).unwrap();
+    let batch = validator
+        .validate(batch.encode().unwrap(), None, crate::partition::GivenTimestamps::All, &DecompressionSlots::default())
+        .unwrap();
     replica.as_leader().append(batch, AppendPreconditions::default()).unwrap().ticket()
 }
 

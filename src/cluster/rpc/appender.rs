@@ -18,8 +18,8 @@ use crate::error::{Error, Result};
 use crate::node::fetch::read_service::{PartitionQuery, ReadService};
 use crate::node::produce::Acknowledgement;
 use crate::partition::{
-    AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, LocalBatch, Partition,
-    ValidatedBatch,
+    AppendCondition, AppendInfo, AppendOrigin, AppendPreconditions, DecompressionSlots, GivenTimestamps, LocalBatch,
+    Partition, ValidatedBatch,
 };
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
@@ -63,14 +63,14 @@ pub(crate) enum BatchSource {
     /// A producer on this node.
     Local(LocalBatch),
     /// Another node or a Kafka client. If `recompression` is set, the batch is converted to the codec of its topic.
-    Remote { recompression: Option<Recompression> },
+    Remote { recompression: Option<Recompression>, given: GivenTimestamps },
 }
 
 impl BatchSource {
     pub(crate) const fn recompression(self) -> Option<Recompression> {
         match self {
             Self::Local(_) => None,
-            Self::Remote { recompression } => recompression,
+            Self::Remote { recompression, .. } => recompression,
         }
     }
 }
@@ -154,8 +154,8 @@ impl LeaderAppender {
         let validator = replica.partition().validator()?;
         let validated = match options.source {
             BatchSource::Local(local) => validator.validate_local(batch, local)?,
-            BatchSource::Remote { recompression } => {
-                validator.validate(batch, recompression, &self.decompression_slots)?
+            BatchSource::Remote { recompression, given } => {
+                validator.validate(batch, recompression, given, &self.decompression_slots)?
             }
         };
         append_validated(replica, validated, options)

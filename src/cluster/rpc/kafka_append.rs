@@ -11,6 +11,7 @@ use super::appender::{
 };
 use crate::directory::replica::Replica;
 use crate::error::{Error, Result};
+use crate::partition::GivenTimestamps;
 use crate::record::control::TransactionVersion;
 use crate::runtime::executor::race;
 use crate::transaction::client::TransactionClient;
@@ -147,7 +148,7 @@ async fn validate_and_append(
     let validator = partition.validator()?;
     let max_bytes = validator.max_decompressed_bytes();
     let needs_slot = validator.needs_slot(batch, options.source.recompression())?;
-    let decode = |limit| validator.validate_within(limit, batch, options.source.recompression());
+    let decode = |limit| validator.validate_within(limit, batch, options.source.recompression(), GivenTimestamps::All);
     let checked = if needs_slot { limits.decompress(max_bytes, decode).await? } else { decode(max_bytes)? };
     append_validated(replica, checked, options)
 }

@@ -145,8 +145,12 @@ fn read_offsets(partition: &Partition, options: ReadOptions) -> Vec<u64> {
 
 /// Appends the batch of an untrusted client.
 fn append_encoded<'a>(partition: &'a Partition, bytes: &[u8]) -> Result<AppendInfo<'a>> {
-    let batch =
-        partition.validator()?.validate(bytes, /* recompression */ None, &DecompressionSlots::default())?;
+    let batch = partition.validator()?.validate(
+        bytes,
+        /* recompression */ None,
+        super::write::log_validator::GivenTimestamps::All,
+        &DecompressionSlots::default(),
+    )?;
     let (appended, _) = partition.append_validated(batch, AppendOrigin::Client, AppendPreconditions::default())?;
     Ok(appended)
 }

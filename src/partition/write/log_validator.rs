@@ -25,6 +25,15 @@ pub(crate) struct LogValidator<'a> {
     pub(super) clock: &'a dyn Clock,
 }
 
+/// Those of a batch's timestamps that an application has chosen. A partition's limits apply only to them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum GivenTimestamps {
+    /// The sender does not say, so all of them count.
+    All,
+    /// The smallest and the largest, or `None` if the library has chosen every timestamp.
+    Range(Option<(Timestamp, Timestamp)>),
+}
+
 /// A copy of a client's batch that is ready to be appended.
 pub(crate) struct ValidatedBatch {
     pub(crate) header: BatchHeader,
@@ -37,8 +46,10 @@ pub(crate) struct ValidatedBatch {
 #[derive(Clone, Copy, Debug)]
 struct RecordSummary {
     first_null_key: Option<u32>,
-    /// The smallest and the largest timestamp, or `None` if no record has one.
-    timestamps: Option<(Timestamp, Timestamp)>,
+    /// `None` if no record has a timestamp.
+    max_timestamp: Option<Timestamp>,
+    /// The smallest and the largest of the [`GivenTimestamps`].
+    given_timestamps: Option<(Timestamp, Timestamp)>,
 }
 
 /// What the builder of a batch knows about it.
@@ -50,24 +61,33 @@ pub(crate) struct LocalBatch {
 
 impl LocalBatch {
     pub(crate) fn of(builder: &BatchBuilder) -> Self {
-        let records = RecordSummary { first_null_key: builder.first_null_key(), timestamps: builder.timestamp_range() };
+        let records = RecordSummary {
+            first_null_key: builder.first_null_key(),
+            max_timestamp: builder.max_timestamp(),
+            given_timestamps: builder.given_timestamps(),
+        };
         Self { uncompressed_bytes: builder.size_bytes(), records }
     }
 }
 
 impl RecordSummary {
-    fn of_batch(batch: Batch<'_>) -> Self {
-        let mut summary = Self { first_null_key: None, timestamps: None };
+    fn of_batch(batch: Batch<'_>, given: GivenTimestamps) -> Self {
+        let mut first_null_key = None;
+        let mut timestamps: Option<(Timestamp, Timestamp)> = None;
         for (index, record) in (0..).zip(batch.records()) {
             if record.key().is_none() {
-                summary.first_null_key.get_or_insert(index);
+                first_null_key.get_or_insert(index);
             }
             if let Some(time) = record.timestamp() {
-                let (min, max) = summary.timestamps.unwrap_or((time, time));
-                summary.timestamps = Some((min.min(time), max.max(time)));
+                let (min, max) = timestamps.unwrap_or((time, time));
+                timestamps = Some((min.min(time), max.max(time)));
             }
         }
-        summary
+        let given_timestamps = match given {
+            GivenTimestamps::All => timestamps,
+            GivenTimestamps::Range(range) => range,
+        };
+        Self { first_null_key, max_timestamp: timestamps.map(|(_, max)| max), given_timestamps }
     }
 }
 
@@ -78,10 +98,11 @@ impl LogValidator<'_> {
         &self,
         bytes: &[u8],
         recompression: Option<Recompression>,
+        given: GivenTimestamps,
         slots: &DecompressionSlots,
     ) -> Result<ValidatedBatch> {
         let max_bytes = self.max_decompressed_bytes();
-        let validate = |limit| self.validate_within(limit, bytes, recompression);
+        let validate = |limit| self.validate_within(limit, bytes, recompression, given);
         if self.needs_slot(bytes, recompression)? {
             slots.run(bytes.len(), max_bytes, validate)
         } else {
@@ -106,6 +127,7 @@ impl LogValidator<'_> {
         limit: usize,
         bytes: &[u8],
         recompression: Option<Recompression>,
+        given: GivenTimestamps,
     ) -> Result<ValidatedBatch> {
         #[cfg(feature = "zstd")]
         if let Some(records) = bytes.get(header::HEADER_BYTES..) {
@@ -114,7 +136,7 @@ impl LogValidator<'_> {
         let capacity = buffer_capacity(limit);
         let batches = Batches::parse_first(Bytes::copy_from_slice(bytes), limit, capacity)?;
         let batch = batches.get(0).ok_or(Error::Internal { reason: "a parsed batch is missing" })?;
-        let summary = RecordSummary::of_batch(batch);
+        let summary = RecordSummary::of_batch(batch, given);
 
         let mut header = *batch.header();
         let bytes = if let Some(target) = recompression {
@@ -153,13 +175,12 @@ impl LogValidator<'_> {
         if let Some(time) = append_time {
             header::set_log_append_time(&mut bytes, &mut header, time);
         } else {
-            if let Some((min, max)) = records.timestamps {
+            if let Some((min, max)) = records.given_timestamps {
                 self.settings.check_timestamps(min, max, self.clock)?;
             }
             // Retention and the time index rely on this field. Some clients leave it for the server to fill in.
-            let max_timestamp = records.timestamps.map(|(_, max)| max);
-            if header.max_timestamp() != max_timestamp {
-                header::set_max_timestamp(&mut bytes, &mut header, max_timestamp);
+            if header.max_timestamp() != records.max_timestamp {
+                header::set_max_timestamp(&mut bytes, &mut header, records.max_timestamp);
             }
         }
         Ok(ValidatedBatch { header, bytes, append_time })

@@ -46,6 +46,11 @@ structs! {
         condition: Option<ProduceCondition> [tag 10002],
         /// Set if an earlier attempt may have written the batch: an upper bound on the milliseconds since then.
         retry_age_ms: Option<i64> [tag 10003],
+        /// Whether the next two fields apply. They have the range of the timestamps that the application has chosen,
+        /// and the leader checks no others. Only nodes are believed, and not Kafka clients.
+        lists_given_timestamps: bool [tag 10004],
+        min_given_timestamp: Option<Timestamp> [tag 10005],
+        max_given_timestamp: Option<Timestamp> [tag 10006],
     }
 
     /// What the partition must end with for an appender's batch to be written. This encodes an `AppendCondition`.

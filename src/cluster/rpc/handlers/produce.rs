@@ -21,6 +21,7 @@ use crate::cluster::rpc::router::{MAX_CALLS_PER_API, RequestContext, Router};
 use crate::error::{Error, OtherError, Result};
 use crate::metadata::state_machine::is_internal;
 use crate::node::produce::Acknowledgement;
+use crate::partition::GivenTimestamps;
 use crate::protocol::{
     ConditionalProduceRequest, ConditionalProduceResponse, PartitionProduceData, PartitionProduceResponse,
     ProduceRequest, ProduceResponse, ProduceResultsRequest, ProduceResultsResponse, TopicProduceData,
@@ -88,7 +89,7 @@ impl ProduceHandler {
                     condition: None,
                     retry_age: None,
                     deadline,
-                    source: BatchSource::Remote { recompression: None },
+                    source: BatchSource::Remote { recompression: None, given: given_timestamps(&data) },
                 };
                 let attempt: Attempt = match self.append(data, options) {
                     Ok(attempt) => attempt,
@@ -147,6 +148,14 @@ impl ProduceHandler {
             });
         }
         self.appender.append(topic.replica(data.index)?, data.records, data.is_pipelined, options)
+    }
+}
+
+fn given_timestamps(data: &PartitionProduceData) -> GivenTimestamps {
+    if data.lists_given_timestamps {
+        GivenTimestamps::Range(data.min_given_timestamp.zip(data.max_given_timestamp))
+    } else {
+        GivenTimestamps::All
     }
 }
 
