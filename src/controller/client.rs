@@ -71,6 +71,12 @@ impl ControllerClient {
         self.cluster().is_some()
     }
 
+    /// Adds to the timeout of a call that this node knows no active controller, if that is so.
+    pub(crate) fn name_outage(&self, error: Error) -> Error {
+        let lacks_controller = self.cluster().is_some_and(|member| !member.has_controller());
+        if lacks_controller { error.without_controller() } else { error }
+    }
+
     /// Returns `true` if partitions that were copied into the log directory become part of the log.
     pub(crate) const fn imports_partitions(&self) -> bool {
         matches!(self.mode, ControllerMode::Standalone(_))
@@ -177,6 +183,9 @@ pub(crate) trait Membership: Any + Send + Sync {
 
     /// Returns `false` from the start of this node until it has applied its first metadata.
     fn has_applied_metadata(&self) -> bool;
+
+    /// Returns `true` if this node is the active controller, or is in contact with it.
+    fn has_controller(&self) -> bool;
 
     /// Returns `true` if this node knows no active controller, or a partition of `topic` cannot commit records.
     fn has_outage(&self, topic: &str) -> bool;

@@ -207,7 +207,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             };
             let mut error = match call.run(&mut attempt).await {
                 Err(error) if is_isr_too_small(&error) => error,
-                result => return result,
+                result => return result.map_err(|error| self.controller.name_outage(error)),
             };
             let delay = backoff.after_failure(self.env.event_fields(), "a request to a coordinator", &error);
             // Suppose that the first attempt appends its records and then loses a replica, and that the second is
@@ -219,7 +219,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             }
             let retry_at = executor.now().after(delay);
             if retry_at >= deadline {
-                return Err(error.at_deadline());
+                return Err(self.controller.name_outage(error.at_deadline()));
             }
             previous_error = Some(error);
             executor.sleep_until(retry_at).await;

@@ -1767,8 +1767,19 @@ impl Error {
     pub(crate) fn at_deadline(self) -> Self {
         match self {
             Self::TimedOut { .. } => self,
-            _ => Self::TimedOut { reason: TimeoutReason::Retries { cause: Arc::new(self) } },
+            _ => Self::TimedOut { reason: TimeoutReason::Retries { cause: Arc::new(self), lacks_controller: false } },
         }
+    }
+
+    /// Makes the timeout of a call that has retried say first that there is no controller. Keeps any other error.
+    #[cfg(feature = "log")]
+    pub(crate) fn without_controller(self) -> Self {
+        let cause = match self {
+            Self::TimedOut { reason: TimeoutReason::Retries { cause, .. } } => cause,
+            Self::TimedOut { reason: TimeoutReason::Request { .. } } => Arc::new(self),
+            _ => return self,
+        };
+        Self::TimedOut { reason: TimeoutReason::Retries { cause, lacks_controller: true } }
     }
 
     /// Undoes [`Self::at_deadline`], and so returns the error of the last attempt. Other nodes and Kafka clients retry
@@ -1776,7 +1787,7 @@ impl Error {
     #[cfg(feature = "log")]
     pub(crate) fn last_attempt(&self) -> &Self {
         match self {
-            Self::TimedOut { reason: TimeoutReason::Retries { cause } } => cause,
+            Self::TimedOut { reason: TimeoutReason::Retries { cause, .. } } => cause,
             _ => self,
         }
     }
@@ -1834,7 +1845,7 @@ impl Error {
     /// Returns this error, followed by the errors that made its delivery, flush or transaction fail.
     fn with_causes(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |error| match error {
-            Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } | TimeoutReason::Retries { cause } }
+            Self::TimedOut { reason: TimeoutReason::Delivery { cause, .. } | TimeoutReason::Retries { cause, .. } }
             | Self::DeliveryUnknown { cause, .. }
             | Self::FlushIncomplete { cause }
             | Self::Other(OtherError::FlushOfOtherHandle { cause })

@@ -53,17 +53,23 @@ pub enum TimeoutReason {
         node: NodeId,
     },
     /// This node found no active controller among the voters.
-    #[error("timed out without an active controller; check that a majority of the voters is running and reachable")]
+    #[error("{NO_CONTROLLER}")]
     NoController,
     /// The call kept trying until its deadline. The error has the same [kind](Error::kind) as `cause`.
-    #[error("the operation timed out; last error: {cause}")]
+    #[error("{}; last error: {cause}", if *lacks_controller { NO_CONTROLLER } else { "the operation timed out" })]
     #[non_exhaustive]
     Retries {
         /// The last reason why the call could not finish, such as [`Error::LeaderNotAvailable`] or
         /// [`Error::NotEnoughReplicas`].
         cause: Arc<Error>,
+        /// Whether the call waited for a coordinator while this node knew no active controller, which could have
+        /// elected one. `cause` is then only a symptom.
+        lacks_controller: bool,
     },
 }
+
+const NO_CONTROLLER: &str =
+    "timed out without an active controller; check that a majority of the voters is running and reachable";
 
 impl TimeoutReason {
     /// Returns `false` if the call is known to have had no effect, which is the case only for a batch that was not
@@ -85,7 +91,7 @@ impl TimeoutReason {
 
     pub(super) fn kind(&self) -> ErrorKind {
         match self {
-            Self::Retries { cause } => cause.kind(),
+            Self::Retries { cause, .. } => cause.kind(),
             Self::Delivery { is_outcome_unknown: true, .. } => ErrorKind::OutcomeUnknown,
             Self::Delivery { is_outcome_unknown: false, .. }
             | Self::Operation

@@ -179,7 +179,7 @@ macro_rules! error_codes {
                 | Error::MetadataNotLoaded => BROKER_NOT_AVAILABLE,
                 // This node has stopped retrying. The receiver retries until its own deadline, so it gets only the
                 // error of the last attempt.
-                Error::TimedOut { reason: TimeoutReason::Retries { cause } } => error_code(cause),
+                Error::TimedOut { reason: TimeoutReason::Retries { cause, .. } } => error_code(cause),
                 // Only a consumer returns this error, so no node sends it.
                 Error::RebalanceListener { .. } => UNKNOWN_SERVER_ERROR,
                 Error::Other(OtherError::Remote { code: 0, .. }) => UNKNOWN_SERVER_ERROR,

@@ -244,3 +244,21 @@ fn sends_continue_whether_or_not_they_wait_for_their_deliveries() {
         assert_eq!(log.high_watermark(("orders", 0)).unwrap(), Offset(count));
     }
 }
+
+#[test]
+fn commit_without_a_majority_names_the_cause_first() {
+    for survivor in 1..=3 {
+        let cluster = start_cluster();
+        let log = cluster.log(survivor);
+        log.commit_offset("billing", ("orders", 0), Offset(0)).unwrap();
+        let mut producer = log.transactional_producer("billing").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send("invoices", Record::new("invoice")).unwrap().wait().unwrap();
+        begin_outage(&cluster, survivor, 600 * SECOND);
+
+        let error = log.commit_offset("billing", ("orders", 0), Offset(0)).unwrap_err();
+        assert!(error.to_string().starts_with("timed out without an active controller"), "node {survivor}: {error}");
+        let error = transaction.commit().unwrap_err();
+        assert!(error.to_string().contains("timed out without an active controller"), "node {survivor}: {error}");
+    }
+}

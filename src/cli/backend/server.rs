@@ -12,7 +12,7 @@ use taffrail::wire::{PartitionInfo, TopicInfo};
 use taffrail::{Error, Offset, ReadOptions, Timestamp, TopicConfig, TopicPartition};
 
 use super::interface::{Backend, Details, Reset, Segment, Status, Tier, Topic, Writer};
-use super::session::{Session, rejection};
+use super::session::Session;
 use super::writers::ServerWriter;
 use crate::Result;
 use crate::arguments::settings::Settings;
@@ -70,7 +70,9 @@ impl Backend for Server<'_> {
         let partitions = self.session.query(|client| client.partitions(&topic.name))?;
         // The topic may have grown since it was described.
         let known = partitions.into_iter().take(topic.partitions.len());
-        Ok(known.map(|info| info.map(|info| details_of(&info)).map_err(rejection)).collect())
+        Ok(known
+            .map(|info| info.map(|info| details_of(&info)).map_err(|error| self.session.rejection(error)))
+            .collect())
     }
 
     fn status(&mut self, partition: &TopicPartition) -> Result<Status> {

@@ -8,7 +8,7 @@ use taffrail::{Log, Producer};
 
 use super::interface::Writer;
 use super::outcome::{Line, Outcome};
-use super::session::{OutcomeUnknown, Session, rejection};
+use super::session::{OutcomeUnknown, Session};
 use crate::interrupt::Interrupt;
 use crate::output::record_json::InputRecord;
 use crate::{Result, store};
@@ -90,7 +90,7 @@ impl<'a, 'b> ServerWriter<'a, 'b> {
                 outcome.acknowledged += report.acknowledged as u64;
                 if let Some((index, error)) = report.first_failure {
                     let line = inputs.get(index).map_or(first_line, |(line, _)| *line);
-                    outcome.fail(line, &*rejection(error));
+                    outcome.fail(line, &*self.session.rejection(error));
                 }
             }
             Err(error) => outcome.fail(first_line, &*explain(error, last_line.number)),

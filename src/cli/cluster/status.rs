@@ -15,7 +15,13 @@ use crate::Result;
 use crate::arguments::selection::Selector;
 use crate::output::{Cell, Output, Row, exit_code, json_object, note, plural};
 
-/// Show the nodes, the unhealthy partitions, the running moves and any possible loss
+/// The number of unhealthy partitions that the text lists, unless partitions were named.
+const MAX_LISTED_PARTITIONS: usize = 10;
+
+/// Show the problems, the nodes, the running moves and any possible loss
+///
+/// Partitions that only lack the replicas of a node that is down are counted. Up to ten other unhealthy ones are
+/// listed, and all of them with --json.
 ///
 /// The exit status is 1 if there is no controller, a node is fenced, a partition is unhealthy, or records may be lost.
 /// It is also 1 if a node has a slow disk, or knows of a corrupt replica. To search for corruption, run verify.
@@ -42,16 +48,22 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         out.json(&json!({"standalone": true, "partition_count": partition_count, "problems": data_problems}))?;
         return Ok(exit_code(data_problems.is_empty()));
     };
-    let mut partitions = Vec::new();
-    for (name, state) in selected {
-        let problem = partition_problem(cluster, &corrupt, name);
-        let was_requested = arguments.partitions.is_some();
-        if was_requested || problem.is_some() {
-            partitions.push(partition_row(name, state, problem));
-        }
-    }
     let reassignments = connection.call(AdminClient::reassignments)?;
     let unreachable = unreachable_nodes(&connection, &status, cluster);
+    let mut listed: Vec<_> = selected.into_iter().collect();
+    let mut unlisted_count = 0;
+    if arguments.partitions.is_none() {
+        listed.retain(|(name, _)| partition_problem(cluster, &corrupt, name).is_some());
+        if !out.json {
+            listed
+                .retain(|(name, state)| corrupt.contains(name) || !only_lacks_down_nodes(cluster, &unreachable, state));
+            listed.sort_by_key(|(name, state)| (state.leader.is_some(), name.topic.starts_with("__")));
+            unlisted_count = listed.len().saturating_sub(MAX_LISTED_PARTITIONS);
+            listed.truncate(MAX_LISTED_PARTITIONS);
+        }
+    }
+    let row = |(name, state)| partition_row(name, state, partition_problem(cluster, &corrupt, name));
+    let partitions = listed.into_iter().map(row).collect();
     let node_row = |node: &NodeDescription| node_row(&status, cluster, node, unreachable.contains(&node.id));
     let sections: [(&str, Vec<Row>); 4] = [
         ("nodes", cluster.nodes.iter().map(node_row).collect()),
@@ -77,6 +89,10 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         out.json(&report)?;
     } else {
         print_text(&sections, &advice, &problems, partition_count, out)?;
+        if unlisted_count > 0 {
+            let count = plural(unlisted_count, "more unhealthy partition");
+            out.text(format_args!("\n{count}; name a topic to list its partitions, or add --json"))?;
+        }
     }
     Ok(exit_code(problems.is_empty()))
 }
@@ -88,18 +104,18 @@ fn print_text(
     partition_count: usize,
     out: Output,
 ) -> Result<()> {
-    for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
-        out.rows(rows)?;
-        out.text("")?;
-    }
-    for line in advice {
-        out.text(format_args!("advice: {line}"))?;
-    }
     for problem in problems {
         out.text(format_args!("problem: {problem}"))?;
     }
     if problems.is_empty() {
         out.text(format_args!("no problems found in {}", plural(partition_count, "partition")))?;
+    }
+    for line in advice {
+        out.text(format_args!("advice: {line}"))?;
+    }
+    for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
+        out.text("")?;
+        out.rows(rows)?;
     }
     Ok(())
 }
@@ -151,6 +167,7 @@ fn advise_rebalance(node: NodeId) -> String {
     format!("node {node} holds no replica of your topics; run `taffrail cluster rebalance` to give it a share")
 }
 
+/// Returns the problems, with the causes before their effects.
 fn problems(cluster: &ClusterDescription, unreachable: &[NodeId]) -> Vec<String> {
     let mut problems = Vec::new();
     if cluster.quorum.leader.is_none() {
@@ -244,6 +261,13 @@ fn partition_problem(
     } else {
         None
     }
+}
+
+/// Returns whether a partition has a leader, and all its replicas are in sync except for those on nodes that are down.
+fn only_lacks_down_nodes(cluster: &ClusterDescription, unreachable: &[NodeId], state: &PartitionState) -> bool {
+    let is_fenced = |id: &NodeId| cluster.nodes.iter().any(|node| node.id == *id && !node.is_active);
+    let mut lacking = state.replicas.iter().filter(|node| !state.isr.contains(node)).peekable();
+    state.leader.is_some() && lacking.peek().is_some() && lacking.all(|id| is_fenced(id) || unreachable.contains(id))
 }
 
 fn partition_row(name: &TopicPartition, state: &PartitionState, problem: Option<&str>) -> Row {

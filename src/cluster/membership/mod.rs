@@ -536,8 +536,12 @@ impl Membership for ClusterMember {
         self.publisher.has_applied_image()
     }
 
+    fn has_controller(&self) -> bool {
+        self.quorum().is_active
+    }
+
     fn has_outage(&self, topic: &str) -> bool {
-        if !self.quorum().is_active {
+        if !self.has_controller() {
             return true;
         }
         let image = self.publisher.image();

@@ -5,6 +5,7 @@ mod connections;
 mod load;
 mod monitoring;
 pub(super) mod nodes;
+mod outages;
 mod remote;
 
 use serde_json::{Value, json};
