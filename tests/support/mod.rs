@@ -8,6 +8,7 @@ pub(crate) mod child;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod compacted;
+pub(crate) mod compacted_history;
 pub(crate) mod consumers;
 pub(crate) mod counts;
 pub(crate) mod damage;

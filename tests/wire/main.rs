@@ -8,6 +8,7 @@ mod administration;
 mod audit;
 mod bad_input;
 mod client;
+mod compacted_topics;
 mod connections;
 mod deadlines;
 mod decompression;

@@ -129,6 +129,11 @@ impl PartitionFiles {
         self.epochs.last().map(|(epoch, _)| *epoch)
     }
 
+    /// Returns the leader epoch in which `offset` was written.
+    pub(crate) fn epoch_at(&self, offset: Offset) -> Option<LeaderEpoch> {
+        self.epochs.iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
+    }
+
     pub(super) fn active_base_offset(&self) -> Offset {
         self.segments.last().map_or(self.local_log_start, |segment| segment.base_offset)
     }

@@ -3,6 +3,9 @@
 //! The partition is read twice. [`ScannedPartition::scan`] verifies it and finds its open transactions, before the
 //! export writes anything. [`ScannedPartition::copy`] then writes the segments, and the markers that end those
 //! transactions.
+//!
+//! Batches without records are left out, because a broker would pass them to clients that cannot handle them. Their
+//! headers hold nothing that the broker needs: the leader epochs are in a checkpoint, and every producer starts again.
 
 use std::io::IoSlice;
 use std::ops::{ControlFlow, Range};
@@ -15,6 +18,7 @@ use super::target::Target;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, ProducerState, RemoteRecords};
+use crate::record::encode::gap_filler;
 use crate::record::{
     BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
 };
@@ -92,7 +96,9 @@ pub(super) struct ScannedPartition {
     pub(super) source: PartitionSource,
     pub(super) log_start: Offset,
     pub(super) log_end: Offset,
-    /// The total size of the batches.
+    /// The offset after the last batch that has records, or `log_start` if there is none.
+    records_end: Offset,
+    /// The total size of the batches that have records.
     pub(super) bytes: u64,
     /// An upper bound on the number of index entries of any one segment.
     pub(super) max_index_entries: u64,
@@ -119,6 +125,8 @@ impl ScannedPartition {
             let mut abandoned = AbandonedTransactions::default();
             let mut segments = SortedMap::<Offset, SegmentSize>::new();
             maxima.include_leader_epoch(files.latest_epoch());
+            let log_start = if local_only { files.local_log_start } else { files.log_start() };
+            let mut records_end = log_start;
             let mut visit = |batch: &BatchLocation, bytes: &[u8]| {
                 let header = &batch.header;
                 let control = if header.is_control() { control_record(bytes)? } else { None };
@@ -131,12 +139,14 @@ impl ScannedPartition {
                 maxima.include_leader_epoch(header.leader_epoch());
                 abandoned.detect(&producers, header, control);
                 producers.track_transactions(header, control);
-                let size = segments.entry(batch.segment).or_default();
-                size.batches += 1;
-                size.bytes += header.size();
+                if header.record_count() > 0 {
+                    records_end = records_end.max(header.next_offset());
+                    let size = segments.entry(batch.segment).or_default();
+                    size.batches += 1;
+                    size.bytes += header.size();
+                }
                 Ok(ControlFlow::Continue(()))
             };
-            let log_start = if local_only { files.local_log_start } else { files.log_start() };
             if let Some(remote) = files.remote_at(log_start) {
                 remote.scan_as_segments(
                     remote.offsets.clone(),
@@ -152,6 +162,7 @@ impl ScannedPartition {
                 source: source.clone(),
                 log_start,
                 log_end: log_end.unwrap_or(files.local_log_start),
+                records_end,
                 bytes: segments.values().map(|size| size.bytes).sum(),
                 max_index_entries: index_entries.max().unwrap_or(0),
                 open_transactions: open_producers(&producers),
@@ -163,8 +174,8 @@ impl ScannedPartition {
         })
     }
 
-    /// Copies the partition, and adds a segment that contains only the transaction markers `markers`, with the leader
-    /// epoch `epoch`. Reports the size of each write to `on_copied`.
+    /// Copies the partition, and adds the segment to which the broker appends. That segment starts with the transaction
+    /// markers `markers`, in the leader epoch `epoch`. Reports the size of each write to `on_copied`.
     pub(super) fn copy(
         &self,
         target: &Target<'_>,
@@ -175,23 +186,31 @@ impl ScannedPartition {
     ) -> Result<()> {
         let name = &self.source.name;
         let directory = target.create_partition(name, topic_id, &self.source.directory())?;
-        self.copy_remote(target, on_copied)?;
-        self.source.with_files(|files| {
-            let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
+        // If the log ends in a gap, consumers need an empty batch to reach its end. That batch is in the last segment,
+        // so that a fetch returns it together with the records that are appended later.
+        let ends_in_gap = markers.is_empty() && self.records_end < self.log_end;
+        let last_base = if ends_in_gap { Offset(self.log_end.0 - 1) } else { self.log_end };
+        self.copy_remote(target, last_base, on_copied)?;
+        let last_epoch = self.source.with_files(|files| {
+            let count = files.segments.partition_point(|segment| segment.base_offset < last_base);
             for index in 0..count {
                 self.copy_segment(files, index, target, on_copied)?;
             }
             let (file, bytes) = files.epoch_checkpoint(self.log_end);
-            write_atomically(target.storage, &directory.join(file), &bytes)
+            write_atomically(target.storage, &directory.join(file), &bytes)?;
+            Ok(files.epoch_at(last_base))
         })?;
         let mut bytes = Vec::new();
+        if ends_in_gap {
+            (_, bytes) = gap_filler(last_base..self.log_end, last_epoch.or(Some(epoch)));
+        }
         for (count, marker) in (0..).zip(markers) {
             let mut batch = marker_batch(marker);
             set_base_offset(&mut batch, self.log_end.plus(count));
             set_leader_epoch(&mut batch, epoch);
             bytes.append(&mut batch);
         }
-        target.write_segment(name, self.log_end, &bytes)
+        target.write_segment(name, last_base, &bytes)
     }
 
     fn copy_segment(
@@ -215,11 +234,14 @@ impl ScannedPartition {
         writer.finish(on_copied)
     }
 
-    /// Downloads the batches that are only in the object store into new segments.
-    fn copy_remote(&self, target: &Target<'_>, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
+    /// Downloads the batches that are only in the object store into new segments, which start below `end`.
+    fn copy_remote(&self, target: &Target<'_>, end: Offset, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
         let Some(remote) = &self.remote else { return Ok(()) };
         let mut current: Option<SegmentWriter> = None;
         remote.scan_as_segments(remote.offsets.clone(), self.segment_bytes, &mut |batch, bytes| {
+            if batch.segment >= end {
+                return Ok(ControlFlow::Continue(()));
+            }
             let starts_segment = batch.position == 0;
             if starts_segment && let Some(full) = current.take() {
                 full.finish(on_copied)?;
@@ -235,7 +257,7 @@ impl ScannedPartition {
         last.finish(on_copied)
     }
 
-    /// Copies a batch, unless it is below the log start offset or belongs to an abandoned transaction.
+    /// Copies a batch, unless it has no records, is below the log start offset, or belongs to an abandoned transaction.
     fn copy_batch(
         &self,
         header: &BatchHeader,
@@ -243,6 +265,9 @@ impl ScannedPartition {
         writer: &mut SegmentWriter,
         on_copied: &mut dyn FnMut(u64),
     ) -> Result<()> {
+        if header.record_count() == 0 {
+            return Ok(());
+        }
         if self.abandoned.contains(header) {
             // The progress total includes the abandoned batches, so report them too.
             on_copied(header.size());

@@ -14,15 +14,15 @@ use taffrail::record::{BatchBuilder, Batches, ControlRecord, EndTxnMarker, Trans
 use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::{ExportReport, KafkaExport, KafkaImport};
-use taffrail::types::{LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence};
+use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
-use crate::support::fault_stride;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::kafka::{BOOTSTRAP_SNAPSHOT, FORMATTED_BROKER};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, values_below};
 use crate::support::trees::{Tree, snapshot_storage};
+use crate::support::{compacted, compacted_history, fault_stride, seeds};
 
 const BROKER: &str = "/broker";
 const NOW: Timestamp = Timestamp(2_000_000);
@@ -226,6 +226,42 @@ fn kafka_continues_above_all_leader_and_coordinator_epochs() {
         assert_eq!(partition_states(&storage), [(vec![1], vec![1], 1, 41)]);
         let epochs = storage.contents("/broker/t-0/leader-epoch-checkpoint").unwrap();
         assert!(String::from_utf8_lossy(&epochs).contains(&format!("\n{leader_epoch} 0")));
+    }
+}
+
+#[test]
+fn only_a_gap_at_the_end_of_the_log_is_exported_as_an_empty_batch() {
+    for seed in seeds() {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let storage = MemoryStorage::new(1);
+        let clock = Arc::new(ManualClock::at(NOW));
+        let log = builder(&storage, DIRECTORY).clock(Arc::clone(&clock) as _).open().unwrap();
+        log.create_topic("t", compacted_history::topic_config(&mut rng)).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
+        compacted_history::generate(&partition, &clock, &mut rng);
+        let records = compacted::read(&partition, IsolationLevel::ReadCommitted);
+        let log_end = partition.log_end_offset();
+
+        let storage = storage.kill();
+        let markers = export(&storage).aborted_partitions.len() as u64;
+        let mut segments = files(&storage, "/broker/t-0");
+        segments.retain(|path, _| path.extension().is_some_and(|extension| extension == "log"));
+        let mut end = Offset::ZERO;
+        for (index, path) in segments.keys().enumerate() {
+            for batch in &compacted::parse_batches(&storage.contents(path).unwrap()) {
+                let header = batch.header();
+                end = header.next_offset();
+                // The broker appends to the last segment, so a fetch returns new records along with the empty batch.
+                let ends_log = end == log_end && markers == 0 && index == segments.len() - 1;
+                assert!(header.record_count() > 0 || ends_log, "seed {seed}: empty batch below {end} of {log_end}");
+                assert!(header.leader_epoch().is_some(), "seed {seed}");
+            }
+        }
+        assert_eq!(end, log_end.plus(markers), "seed {seed}");
+        let imported = open_exported(&storage);
+        let copy = imported.raw_partition("t", 0).unwrap();
+        assert_eq!(copy.log_end_offset(), end, "seed {seed}");
+        assert_eq!(compacted::read(&copy, IsolationLevel::ReadCommitted), records, "seed {seed}");
     }
 }
 

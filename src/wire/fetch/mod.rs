@@ -1,4 +1,5 @@
-//! Handles `Fetch`. Batches are returned as they are stored, without copying or decompressing them.
+//! Handles `Fetch`. Batches are returned as they are stored, without decompressing them. [`empty_batches`] leaves out
+//! those that have no records.
 //!
 //! A [`FetchSession`] (KIP-227) holds the client's partitions, each at an index called its *slot*. A slot is *ready* if
 //! the partition may have something new for the client. The handler reads only the ready slots. If they have too few
@@ -7,9 +8,12 @@
 //! A response omits the partitions that have no records, no error and no new offsets. The partitions that it includes
 //! stay ready, so the next request reads them again even if it does not list them.
 
+mod empty_batches;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::empty_batches::read_without_empty_batches;
 use super::codes;
 use super::context::RequestContext;
 use super::context::quotas::{Quota, QuotaType};
@@ -24,6 +28,7 @@ use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, Message as _, non_negative,
 };
 use crate::types::{IsolationLevel, Offset};
+use crate::util::collections::SortedMap;
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -31,6 +36,9 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const MEMORY_SHARE_DIVISOR: usize = 8;
 /// The delay of a response that has no records for lack of memory.
 pub(super) const MEMORY_BACKOFF: Duration = Duration::from_millis(100);
+/// How long after `max_wait` a response is sent that has only empty batches. kafka-go 0.4 goes back to offset 1 if such
+/// a response arrives before its own deadline, which is up to a millisecond later than `max_wait`.
+const EMPTY_BATCH_DELAY: Duration = Duration::from_millis(5);
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> Outcome {
@@ -84,8 +92,12 @@ async fn wait_for_records(
     let memory = &context.session.server.record_memory;
     let user = context.session.user();
     let mut reservation = Reservation::empty(memory);
+    let mut resume_offsets = ResumeOffsets::new();
     loop {
-        let read = read_ready_partitions(context, request, max_bytes.min(affordable_bytes(context)), session);
+        let limit = max_bytes.min(affordable_bytes(context));
+        let read = read_ready_partitions(context, request, limit, session, &mut resume_offsets);
+        let is_delayed = read.has_only_empty_batches() && !max_wait.is_zero();
+        let deadline = if is_delayed { deadline.after(EMPTY_BATCH_DELAY) } else { deadline };
         if !read.should_respond && context.executor().now() < deadline {
             // Drop the records, because holding them would keep deleted segments on disk during the wait.
             drop(read);
@@ -129,6 +141,10 @@ const fn session_error(error: SessionError) -> Error {
     }
 }
 
+/// For each slot whose read has passed only empty batches and now waits for a download, the offset at which it
+/// continues. Starting over could need the chunk of those batches, which the download may have evicted from the cache.
+type ResumeOffsets = SortedMap<usize, Offset>;
+
 /// One attempt to read the ready partitions of a session.
 struct ReadAttempt {
     /// The slot and result of each partition that the response must include.
@@ -141,6 +157,13 @@ struct ReadAttempt {
     should_respond: bool,
 }
 
+impl ReadAttempt {
+    fn has_only_empty_batches(&self) -> bool {
+        let has_batch = |result: &Result<RawFetch>| result.as_ref().is_ok_and(|fetched| !fetched.records.is_empty());
+        self.bytes == 0 && self.results.iter().any(|(_, result)| has_batch(result))
+    }
+}
+
 /// Reads the ready partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
 ///
 /// Suppose that `max_bytes` is 1 MiB, and that partitions A and B each have a batch of 2 MiB. The batch of A is
@@ -150,8 +173,10 @@ fn read_ready_partitions(
     request: &FetchRequest,
     max_bytes: usize,
     session: &mut FetchSession,
+    resume_offsets: &mut ResumeOffsets,
 ) -> ReadAttempt {
     let mut reader = PartitionReader {
+        resume_offsets,
         isolation: request.isolation_level,
         remaining_bytes: max_bytes,
         response_bytes: 0,
@@ -169,7 +194,7 @@ fn read_ready_partitions(
             topic = find_topic(context, &partition.topic);
         }
         let read = match &topic {
-            Ok(topic) => reader.read(topic, &partition.request).map_err(|error| codes::for_fetch(&error)),
+            Ok(topic) => reader.read(slot, topic, &partition.request).map_err(|error| codes::for_fetch(&error)),
             Err(error) => Err(codes::for_fetch(error)),
         };
         let was_skipped = matches!(read, Ok(PartitionRead::Skipped(_)));
@@ -218,7 +243,8 @@ const fn reported_offsets(fetched: &RawFetch) -> ReportedOffsets {
 }
 
 /// Reads one partition after another, within the size limit that they share.
-struct PartitionReader {
+struct PartitionReader<'a> {
+    resume_offsets: &'a mut ResumeOffsets,
     isolation: IsolationLevel,
     /// The number of bytes that may still be read.
     remaining_bytes: usize,
@@ -242,8 +268,8 @@ impl PartitionRead {
     }
 }
 
-impl PartitionReader {
-    fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<PartitionRead> {
+impl PartitionReader<'_> {
+    fn read(&mut self, slot: usize, topic: &Topic, query: &FetchPartition) -> Result<PartitionRead> {
         let replica = topic.replica(query.partition)?;
         replica.check_leader(query.current_leader_epoch)?;
         // Send the client elsewhere if this replica's disk hangs, or if another node may have taken over as leader.
@@ -256,7 +282,8 @@ impl PartitionReader {
 
         let max_bytes = self.remaining_bytes.min(byte_count(query.partition_max_bytes));
         let options = ReadOptions::new().isolation_level(self.isolation).max_bytes(max_bytes);
-        let mut fetched = match partition.read_raw(offset, None, options) {
+        let start = self.resume_offsets.remove(&slot).unwrap_or(offset);
+        let mut fetched = match read_without_empty_batches(partition, start, options) {
             Ok(fetched) => fetched,
             Err(error) => {
                 // A replica that has just lost its leadership may have truncated its log. In that case, report the
@@ -266,13 +293,16 @@ impl PartitionReader {
             }
         };
 
-        let end = match self.isolation {
-            IsolationLevel::ReadCommitted => fetched.last_stable_offset,
-            IsolationLevel::ReadUncommitted => fetched.high_watermark,
-        };
-        // If the read has found only a gap in the offsets, return an empty batch that moves the client past the gap.
-        fetched.fill_gap(offset..end);
+        let end = fetched.max_offset(self.isolation);
         let size = fetched.records.len();
+        if fetched.next_offset >= end {
+            // If the log ends in a gap, only an empty batch can move the client to the end. A client that ignores the
+            // batch gets it in every response, so it is not part of `size`. It neither ends the wait, nor takes the
+            // place of another partition's records.
+            fetched.fill_gap(offset..end);
+        } else if size == 0 && fetched.next_offset > offset {
+            self.resume_offsets.insert(slot, fetched.next_offset);
+        }
         if size > 0 && fetched.next_offset < end {
             self.has_stopped_early = true;
         }
