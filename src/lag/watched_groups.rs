@@ -4,7 +4,7 @@
 //! which the monitor averages rates. Every check examines all offsets of the active groups. The work for the other
 //! groups, which are *idle*, does not grow with their number:
 //!
-//! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change.
+//! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change, or one of their topics has grown.
 //! - To keep their alerts current, each check *probes* a few of their offsets in each partition: those that retention
 //!   or a truncation would reach first ([`OffsetRanking`]).
 //! - To keep their gauges current, the groups are *refreshed* in turn: a check examines all offsets of a group. The
@@ -34,6 +34,8 @@ const REFRESHES_PER_AGE: u32 = 1000;
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 /// A check starts no further refresh once it has this many offsets for each second of the monitor's interval.
 const REFRESHED_OFFSETS_PER_SECOND: u64 = 200;
+/// How much later than this node a coordinator may learn that a topic has grown.
+const MAX_METADATA_DELAY: Duration = Duration::from_secs(60);
 
 /// The work of one check.
 #[derive(Debug, Default)]
@@ -76,8 +78,17 @@ pub(super) struct WatchedGroups {
     outdated: SortedSet<String>,
     /// The groups' offsets in each partition, ordered so that the ones to probe can be found.
     rankings: SortedMap<PartitionId, OffsetRanking>,
+    /// The topics that the latest check has seen.
+    topic_sizes: SortedMap<TopicId, TopicSize>,
     /// The time of the latest finished call to [`Self::select`].
     last_selection: MonotonicTime,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TopicSize {
+    partitions: u32,
+    /// The time at which a check has seen the topic grow, until every coordinator must know of that growth.
+    grown_at: Option<MonotonicTime>,
 }
 
 impl WatchedGroups {
@@ -101,6 +112,7 @@ impl WatchedGroups {
             }
             self.outdated.insert(summary.group);
         }
+        self.outdate_groups_of_grown_topics(&node.local_topics().snapshot(), node.clock().monotonic());
 
         let fetched = fetch_offsets(node, &self.outdated).await;
         let topics = node.local_topics().snapshot();
@@ -123,6 +135,33 @@ impl WatchedGroups {
         }
         self.last_selection = now.monotonic;
         selection
+    }
+
+    /// Marks the groups as outdated that lack the last partition of a topic that has just grown. A group gets an offset
+    /// in an added partition without a commit, so its coordinator does not list it as changed.
+    fn outdate_groups_of_grown_topics(&mut self, topics: &Topics, now: MonotonicTime) {
+        let previous_sizes = std::mem::take(&mut self.topic_sizes);
+        for topic in topics.values() {
+            let partitions = topic.partition_count();
+            let grown_at = match previous_sizes.get(&topic.id) {
+                Some(previous) if previous.partitions < partitions => Some(now),
+                Some(previous) => previous.grown_at,
+                None => None,
+            };
+            if grown_at.is_some() {
+                self.outdate_groups_without(PartitionId::new(topic.id, partitions - 1));
+            }
+            let grown_at = grown_at.filter(|time| now.since(*time) < MAX_METADATA_DELAY);
+            self.topic_sizes.insert(topic.id, TopicSize { partitions, grown_at });
+        }
+    }
+
+    fn outdate_groups_without(&mut self, partition: PartitionId) {
+        for (name, WatchedGroup { offsets, .. }) in &self.groups {
+            if offsets.topic_names.contains_key(&partition.topic_id) && !offsets.positions.contains_key(&partition) {
+                self.outdated.insert(name.to_string());
+            }
+        }
     }
 
     fn remove_group(&mut self, name: String, selection: &mut Selection) {

@@ -618,6 +618,8 @@ impl Log {
     /// This changes the mapping from keys to partitions. Existing records are not moved, so old and new records with
     /// the same key may be in different partitions, with no ordering between them.
     ///
+    /// A group that has offsets in all of the topic's partitions is at offset 0 in the new ones, even if it is stopped.
+    ///
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.

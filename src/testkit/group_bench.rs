@@ -106,6 +106,7 @@ impl SimulatedGroup {
         let topic = AssignableTopic {
             id: TopicId([7; 16]),
             partitions,
+            grown_from: None,
             racks: Vec::new(),
             is_internal: false,
             held_groups: Vec::new(),

@@ -386,3 +386,13 @@ fn every_group_request_is_authorized() {
     assert_eq!(client.call(&heartbeat).skip(5).i16(), 30);
     assert_eq!(client.call(&Request::new(16, 0)).skip(2).i32(), 0, "the list should hide the group");
 }
+
+#[test]
+fn kafka_clients_see_no_offset_in_an_added_partition() {
+    let broker = Broker::new();
+    broker.log.commit_offset("g", ("orders", 0), Offset(0)).unwrap();
+    broker.log.increase_partitions_to("orders", 2).unwrap();
+    assert_eq!(broker.log.lag("g").unwrap().partitions.len(), 2);
+    let mut response = connect(&broker).call(&Request::new(9, 1).string("g").partition("orders", 1));
+    assert_eq!(response.partition().i64(), -1);
+}

@@ -229,15 +229,18 @@ impl ConsumerBuilder {
         /// With [`StartOffset::Latest`] or [`StartOffset::Offset`], [`open`](Self::open) creates the group and commits
         /// its start, so the group receives every later record even if this consumer never polls. If the group exists,
         /// these two values have no effect. It then reads each partition without a committed offset from the beginning,
-        /// such as an added partition, a recreated topic, or a topic that is added to the subscription. Kafka would
-        /// skip their records. To skip them, seek or call
+        /// such as those of a recreated topic, or of a topic that is added to the subscription. Kafka would skip their
+        /// records. To skip them, seek or call
         /// [`Log::reset_group_offsets`](crate::Log::reset_group_offsets). To start at the end in every run, use a
         /// [`Reader`](crate::Reader).
         ///
         /// With the other values, the first poll commits each partition's start before it returns records from there.
         /// The group therefore gets an error if retention deletes records that it has not processed, even before its
         /// own first commit. [`StartOffset::Time`] applies to every partition without a committed offset, including
-        /// those added later.
+        /// those of a topic that is added to the subscription.
+        ///
+        /// No start offset applies to a partition that is
+        /// [added](crate::Log::increase_partitions_to) to one of the group's topics. The group is at offset 0 there.
         ///
         /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
         start_offset;

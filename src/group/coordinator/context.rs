@@ -325,6 +325,7 @@ fn assignable_topic(image: &MetadataImage, topic: &TopicImage) -> AssignableTopi
     AssignableTopic {
         id: topic.id,
         partitions: topic.config.partitions,
+        grown_from: image.grown_from(topic),
         racks: topic.partitions.iter().map(replica_racks).collect(),
         is_internal: is_internal(&topic.name),
         held_groups: topic.config.partition.retention.held_groups.clone(),

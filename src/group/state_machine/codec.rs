@@ -24,7 +24,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetUsage, ResetId};
+use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetOrigin, OffsetUsage, ResetId};
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
@@ -87,6 +87,7 @@ record_structs! {
         topic_id: Option<TopicId> [tag 0],
         renewal: Option<RenewalValue> [tag 10000],
         grace: Option<GraceValue> [tag 10001],
+        initial_partitions: Option<u32> [tag 10002],
         last_reset: u64 [tag 10004],
     }
 
@@ -242,7 +243,8 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     // Only version 4 has tagged fields, and only version 1 has an expire timestamp.
     let needs_tagged_fields = committed.topic_id.is_some()
         || committed.usage != OffsetUsage::default()
-        || committed.last_reset != ResetId::default();
+        || committed.last_reset != ResetId::default()
+        || committed.initial_partitions.is_some();
     let version = if needs_tagged_fields {
         FLEXIBLE_OFFSET_VERSION
     } else if committed.expire_timestamp.is_some() {
@@ -264,6 +266,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
         renewal: committed.usage.renewed_at.map(|renewed_at| RenewalValue { renewed_at }),
         grace: committed.usage.grace.map(|Grace { as_of, elapsed }| GraceValue { as_of, elapsed }),
         last_reset: committed.last_reset.0,
+        initial_partitions: committed.initial_partitions,
     };
     OFFSET_FORMAT.encode_record(&stored, version)
 }
@@ -281,6 +284,8 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
             grace: stored.grace.map(|GraceValue { as_of, elapsed }| Grace { as_of, elapsed }),
         },
         last_reset: ResetId(stored.last_reset),
+        origin: OffsetOrigin::Commit,
+        initial_partitions: stored.initial_partitions,
     })
 }
 

@@ -207,13 +207,17 @@ pub(super) fn fetch(
 ) -> CommandResult {
     let Some(entry) = state.group(group) else { return Ok((Vec::new(), Reply::Offsets(Vec::new()))) };
     let offsets = &entry.offsets;
-    let partitions = partitions.unwrap_or_else(|| offsets.partitions().cloned().collect());
+    let starts = state.added_partitions(group).map_or_default(|added| added.starts());
+    let partitions = partitions.unwrap_or_else(|| {
+        let all: SortedSet<_> = offsets.partitions().chain(starts.keys()).collect();
+        all.into_iter().cloned().collect()
+    });
     if require_stable {
         check_stable(group, entry, &partitions)?;
     }
     let mut fetched = Vec::new();
     for partition in partitions {
-        let Some(committed) = offsets.get(&partition) else { continue };
+        let Some(committed) = starts.get(&partition).or_else(|| offsets.get(&partition)) else { continue };
         let topic_id = match state.transient.topic_ids {
             // In a standalone log, deleting a topic also deletes its offsets, so no check is needed.
             TopicIds::Omitted | TopicIds::Stored => None,
@@ -263,6 +267,13 @@ pub(super) fn delete_offsets(
     check_stable(group, &entry, partitions)?;
     let distinct: SortedSet<_> = partitions.iter().collect();
     let mut events = Vec::new();
+    for (partition, committed) in
+        state.added_partitions(group).map_or_default(|added| added.rewrites_for_deletion(partitions))
+    {
+        // A later record would override the offset of an open transaction.
+        check_stable(group, &entry, std::slice::from_ref(&partition))?;
+        events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
+    }
     for partition in distinct {
         if entry.offsets.get(partition).is_some() {
             events.push(offset_tombstone(group, partition));
@@ -307,6 +318,7 @@ fn commit_events(
         Some(_) => OffsetUsage::renewed_at(now.wall),
         None => OffsetUsage::default(),
     };
+    let added_partitions = state.added_partitions(group);
     let mut events = Vec::with_capacity(offsets.len());
     for (partition, offset) in offsets {
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
@@ -318,7 +330,8 @@ fn commit_events(
             Origin::Reset => previous_reset.max(state.reset_horizon()).next(),
         };
         let topic_id = state.stored_topic_id(&partition.topic);
-        let committed = OffsetCommit { usage, last_reset, ..OffsetCommit::new(offset, now.wall, topic_id) };
+        let initial_partitions = added_partitions.as_ref().and_then(|added| added.initial_partitions(&partition));
+        let committed = OffsetCommit { usage, last_reset, initial_partitions, ..OffsetCommit::new(offset, now.wall, topic_id) };
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }
     events

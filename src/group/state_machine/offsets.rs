@@ -76,12 +76,33 @@ pub(crate) struct OffsetCommit {
     pub(crate) usage: OffsetUsage,
     /// The latest reset of the partition, up to and including this commit.
     pub(crate) last_reset: ResetId,
+    pub(crate) origin: OffsetOrigin,
+    /// The topic's partition count when the group began to read it. Only the offset of partition 0 has this field.
+    /// [`AddedPartitions`](super::topics::AddedPartitions) explains its use.
+    pub(crate) initial_partitions: Option<u32>,
+}
+
+/// How a group came by an offset.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum OffsetOrigin {
+    #[default]
+    Commit,
+    /// The offset is not stored. It is the start of a partition that was added to one of the group's topics.
+    AddedPartition,
 }
 
 impl OffsetCommit {
     pub(crate) fn new(value: OffsetAndMetadata, commit_timestamp: Timestamp, topic_id: Option<TopicId>) -> Self {
-        let usage = OffsetUsage::default();
-        Self { value, commit_timestamp, expire_timestamp: None, topic_id, usage, last_reset: ResetId::default() }
+        Self {
+            value,
+            commit_timestamp,
+            expire_timestamp: None,
+            topic_id,
+            usage: OffsetUsage::default(),
+            last_reset: ResetId::default(),
+            origin: OffsetOrigin::default(),
+            initial_partitions: None,
+        }
     }
 
     /// Returns the time from which the offset's retention period counts: its latest renewal, or else its commit.

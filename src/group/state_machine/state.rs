@@ -17,7 +17,7 @@ use super::offsets::{OffsetCommit, OffsetStore};
 use super::process::Restart;
 use super::protocol::{Epoch, GroupState, Incarnation, MemberReport};
 use super::reconcile::{AwaitedAction, AwaitedMember};
-use super::topics::TopicResolver;
+use super::topics::{AddedPartitions, TopicResolver};
 use crate::clock::{ClockReading, MonotonicTime, SteppedClock, WallBounds};
 use crate::config::GroupConfig;
 use crate::record::control::TransactionResult;
@@ -70,6 +70,10 @@ impl GroupEntry {
 
     pub(super) fn classic_tombstone(&self, group: &str) -> Option<Event> {
         if self.classic.is_some() { Some(Event::ClassicGroup { group: group.to_owned(), record: None }) } else { None }
+    }
+
+    const fn has_had_members(&self) -> bool {
+        self.consumer_group.target_epoch().is_some() || self.classic.is_some()
     }
 
     fn has_no_records(&self) -> bool {
@@ -315,6 +319,16 @@ impl GroupCoordinatorShard {
     pub(super) fn current_topic_id(&self, name: &str) -> Option<TopicId> {
         let resolver = self.transient.resolver.as_ref()?;
         resolver.topics().id(name)
+    }
+
+    /// Returns `None` until the coordinator has received topic metadata.
+    pub(super) fn added_partitions(&self, group: &str) -> Option<AddedPartitions<'_>> {
+        let entry = self.group(group);
+        Some(AddedPartitions {
+            offsets: entry.map(|entry| &entry.offsets),
+            topics: self.transient.resolver.as_ref()?.topics(),
+            has_had_members: entry.is_some_and(GroupEntry::has_had_members),
+        })
     }
 
     /// Returns the groups that changed since the last call, so that the caller can expedite their members' heartbeats.

@@ -101,3 +101,18 @@ fn consume_rate_covers_the_time_in_which_the_group_was_idle() {
         assert_eq!(rate_after(seconds), Some(Rate::default()));
     }
 }
+
+#[test]
+fn added_partition_raises_alerts_in_the_next_check() {
+    let fixture = Fixture::new();
+    add_abandoned_groups(&fixture);
+    fixture.create_topic("t", 1, retention_secs(100));
+    fixture.commit("stopped", "t", 0, 0);
+    let _monitor = fixture.start_monitor();
+    assert_eq!(alerts_after(&fixture, SECOND), [""; 0]);
+    fixture.grow_topic("t", 2);
+    fixture.append("t", 1, 1);
+    assert_eq!(alerts_after(&fixture, 80 * SECOND), ["near_retention_limit stopped"]);
+    fixture.partition("t", 1).delete_records(Offset(1)).unwrap();
+    assert_eq!(alerts_after(&fixture, SECOND), ["unread_records_deleted stopped"]);
+}

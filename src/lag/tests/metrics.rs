@@ -279,3 +279,19 @@ fn counters_continue_after_topic_recreation() {
         assert_eq!(recorder.gauge("taffrail_partition_log_end_offset{topic=t,partition=0}"), "3");
     });
 }
+
+#[test]
+fn stopped_group_has_gauges_for_an_added_partition() {
+    let recorder = TestRecorder::default();
+    with_local_recorder(&recorder, || {
+        let fixture = Fixture::new();
+        fixture.create_topic("t", 1, retention_secs(100));
+        fixture.commit("billing", "t", 0, 0);
+        let _monitor = fixture.start_monitor();
+        fixture.advance(SECOND, SECOND);
+        fixture.grow_topic("t", 2);
+        fixture.append("t", 1, 3);
+        fixture.advance(SECOND, SECOND);
+    });
+    assert_eq!(recorder.gauge("taffrail_group_lag_records{group=billing,topic=t,partition=1}"), "3");
+}

@@ -72,6 +72,11 @@ impl Fixture {
             .unwrap();
     }
 
+    fn grow_topic(&self, name: &str, total: u32) {
+        let command = Command::AddPartitions { name: name.to_owned(), total, assignments: Vec::new() };
+        self.node.admin().execute(name, command).unwrap();
+    }
+
     fn partition(&self, topic: &str, partition: u32) -> Partition {
         self.node.local_topics().get(topic).unwrap().partition(partition).unwrap().clone()
     }

@@ -211,3 +211,18 @@ fn hold_limit_determines_time_to_deletion() {
     assert_eq!(remaining, Some(Duration::ZERO), "the hold is full");
     assert!(fixture.take_alerts().contains(&"near_retention_limit t-0".to_owned()));
 }
+
+#[test]
+fn hold_covers_a_partition_that_was_added_while_its_groups_were_stopped() {
+    let fixture = Fixture::new();
+    fixture.create_topic("t", 1, retention_with_hold(5));
+    fixture.commit("billing", "t", 0, 0);
+    fixture.commit("audit", "t", 0, 0);
+    fixture.grow_topic("t", 2);
+    fixture.append("t", 1, 5);
+    fixture.advance(200 * SECOND, SECOND);
+    assert_eq!(fixture.lag("billing").unwrap().total.records, 5);
+    fixture.append("t", 1, 1);
+    fixture.advance(2 * SECOND, SECOND);
+    assert_eq!(fixture.lag("billing").unwrap().total.lost, 1);
+}

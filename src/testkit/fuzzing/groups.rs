@@ -96,8 +96,14 @@ impl Harness {
     }
 
     fn set_partition_count(&mut self, partitions: u32) {
-        let topic =
-            |id| AssignableTopic { id, partitions, racks: Vec::new(), is_internal: false, held_groups: Vec::new() };
+        let topic = |id| AssignableTopic {
+            id,
+            partitions,
+            grown_from: None,
+            racks: Vec::new(),
+            is_internal: false,
+            held_groups: Vec::new(),
+        };
         let topics = [("orders".to_owned(), topic(ORDERS)), ("bills".to_owned(), topic(BILLS))];
         self.execute(Command::UpdateTopics(Arc::new(TopicsSnapshot(topics.into()))))
             .expect("the topic update should be accepted");

@@ -399,6 +399,7 @@ fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
     AssignableTopic {
         id: topic.id,
         partitions: topic.config.partitions,
+        grown_from: topic.grown_from,
         racks: Vec::new(),
         is_internal: topic.is_internal,
         held_groups: topic.config.partition.retention.held_groups.clone(),

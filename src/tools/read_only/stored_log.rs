@@ -43,14 +43,17 @@ pub struct StoredTopic {
     pub is_internal: bool,
     /// The indexes of the partitions in the directory, in ascending order. A node of a cluster may have only some.
     pub partitions: Vec<u32>,
+    /// The partition count before the topic last grew, if it has grown.
+    pub(super) grown_from: Option<u32>,
 }
 
 impl StoredTopic {
     /// Describes a topic in the metadata, without any partitions yet.
-    fn from_image(topic: &TopicImage) -> Self {
+    fn from_image(image: &MetadataImage, topic: &TopicImage) -> Self {
         Self {
             config: topic.config.in_effect(),
             imported: topic.imported,
+            grown_from: image.grown_from(topic),
             ..Self::without_settings(&topic.name, topic.id)
         }
     }
@@ -65,6 +68,7 @@ impl StoredTopic {
             imported: true,
             is_internal: is_internal(name),
             partitions: Vec::new(),
+            grown_from: None,
         }
     }
 }
@@ -152,7 +156,7 @@ impl StoredLog {
         let is_wanted = |name: &str| only.is_none_or(|only| only == name);
         let mut topics = SortedMap::new();
         for topic in image.topics().filter(|topic| is_wanted(&topic.name)) {
-            topics.insert(topic.name.clone(), StoredTopic::from_image(topic));
+            topics.insert(topic.name.clone(), StoredTopic::from_image(&image, topic));
         }
 
         // A standalone log has every partition that its metadata lists.

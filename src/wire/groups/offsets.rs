@@ -9,7 +9,7 @@ use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
 use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
 use crate::group::state_machine::{
-    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply, check_offsets,
+    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, OffsetOrigin, Reply, check_offsets,
 };
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
@@ -397,7 +397,9 @@ async fn read_offsets(
     let command = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable: false };
     let coordinator = context.node().groups().local_coordinator().for_clients();
     context.session.known_resets.lock().use_group(group, || coordinator.reset_horizon(group));
-    let committed = execute(context, command).await?.into_all_offsets()?;
+    let mut committed = execute(context, command).await?.into_all_offsets()?;
+    // As in Kafka, the client's `auto.offset.reset` applies to an added partition.
+    committed.retain(|(_, commit)| commit.origin != OffsetOrigin::AddedPartition);
     context.session.known_resets.lock().record_fetch(group, &committed);
 
     let mut offsets = FetchedOffsets::new();

@@ -3,6 +3,7 @@
 mod add_partitions;
 mod close;
 mod groups;
+mod grown_topics;
 mod invalid_input;
 mod late_commits;
 mod operator_changes;

@@ -20,6 +20,7 @@ mod dump;
 mod errors;
 mod export;
 mod freshness;
+mod groups;
 #[cfg(target_os = "linux")]
 mod hostile;
 mod input;

@@ -191,6 +191,7 @@ fn topic(name: &str, partitions: u32) -> AssignableTopic {
     AssignableTopic {
         id: id(name),
         partitions,
+        grown_from: None,
         racks: Vec::new(),
         is_internal: name.starts_with("__"),
         held_groups: Vec::new(),

@@ -315,3 +315,27 @@ fn unfinished_offset_deletion_distinguishes_offsets_by_topic_id() {
     harness.end_transaction(producer(1), TransactionResult::Committed);
     assert_eq!(harness.committed_offset("orders"), Some(2));
 }
+
+#[test]
+fn offsets_without_a_partition_count_rely_on_the_latest_growth() {
+    for (has_had_members, grown_from, expected) in [(true, Some(1), 2), (true, None, 1), (false, Some(1), 1)] {
+        let mut harness = Harness::new(&[]);
+        let orders = AssignableTopic { grown_from, ..topic("orders", 2) };
+        harness.run(Command::UpdateTopics(Arc::new(TopicsSnapshot([("orders".to_owned(), orders)].into())))).unwrap();
+        let committed = Some(OffsetCommit::new(offset_and_metadata(5), harness.now.wall, None));
+        let mut events =
+            vec![Event::OffsetCommit { group: GROUP.to_owned(), partition: partition("orders"), committed }];
+        if has_had_members {
+            events.push(Event::TargetEpoch { group: GROUP.to_owned(), epoch: Some(Epoch(1)) });
+        }
+        for event in &events {
+            harness.coordinator.apply(EventContext { offset: Offset(0), timestamp: None, producer: None }, event);
+        }
+        // A new commit must not change the result.
+        for _ in 0..2 {
+            let fetch = Command::FetchOffsets { group: GROUP.to_owned(), partitions: None, require_stable: false };
+            assert_eq!(harness.run_unchecked(fetch).unwrap().into_offsets().unwrap().len(), expected);
+            harness.run_unchecked(commit_command(None, "orders", 6, None)).unwrap();
+        }
+    }
+}

@@ -30,6 +30,11 @@ impl MetadataImage {
         Ok(Event::SettingChanged(SettingChange::new(GROWN_FROM, &topic.id.to_string(), Some(previous_count))))
     }
 
+    /// Returns the partition count that `topic` had before it last grew, or `None` if it has never grown.
+    pub(crate) fn grown_from(&self, topic: &TopicImage) -> Option<u32> {
+        self.settings.get(GROWN_FROM, &topic.id.to_string())?.parse().ok()
+    }
+
     /// Returns the event that forgets the growth of a topic that is being deleted, if it has grown.
     pub(in crate::metadata::state_machine) fn forget_growth(&self, topic: &TopicImage) -> Option<Event> {
         let change = SettingChange::new(GROWN_FROM, &topic.id.to_string(), None);

@@ -49,7 +49,11 @@ pub(super) fn prepare_groups(
                 lowered: value.offset,
             });
         }
-        let lowered = OffsetCommit::new(value, now, commit.topic_id);
+        let lowered = OffsetCommit {
+            origin: commit.origin,
+            initial_partitions: commit.initial_partitions,
+            ..OffsetCommit::new(value, now, commit.topic_id)
+        };
         events.push(replace(Some(lowered)));
     }
     for event in &events {

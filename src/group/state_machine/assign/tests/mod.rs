@@ -23,7 +23,14 @@ fn id(index: usize) -> TopicId {
 }
 
 fn topic(index: usize, partitions: u32) -> AssignableTopic {
-    AssignableTopic { id: id(index), partitions, racks: Vec::new(), is_internal: false, held_groups: Vec::new() }
+    AssignableTopic {
+        id: id(index),
+        partitions,
+        grown_from: None,
+        racks: Vec::new(),
+        is_internal: false,
+        held_groups: Vec::new(),
+    }
 }
 
 fn subscriber(member: usize, topics: impl IntoIterator<Item = usize>) -> MemberSubscription {

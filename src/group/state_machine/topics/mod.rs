@@ -1,9 +1,12 @@
 //! The coordinator's view of topic metadata, and resolution of subscriptions against it.
 
+mod added_partitions;
+
 use std::sync::Arc;
 
 use regex_lite::{Regex, RegexBuilder};
 
+pub(super) use self::added_partitions::AddedPartitions;
 use super::partition_set::PartitionSet;
 use super::protocol::{PatternScope, Subscription};
 use crate::error::{Error, Result};
@@ -34,6 +37,8 @@ pub(crate) struct AssignableTopic {
     pub(crate) id: TopicId,
     /// The partition count.
     pub(crate) partitions: u32,
+    /// The partition count before the topic last grew, if it has grown.
+    pub(crate) grown_from: Option<u32>,
     /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
     pub(crate) racks: Vec<SortedSet<String>>,
     pub(crate) is_internal: bool,
