@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::group::client::{PendingReply, RunningMembers};
 use crate::group::commit_slots::CommitSlot;
 use crate::group::state_machine::{
-    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
+    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, OffsetSource, PartitionSet,
     ReconciliationPhase, Subscription,
 };
 use crate::node::Node;
@@ -120,6 +120,10 @@ pub struct GroupOffset {
     pub committed: CommittedOffset,
     /// The commit time, in milliseconds since the Unix epoch.
     pub timestamp: Timestamp,
+    /// Whether the group commits this partition's offsets in transactions, as an exactly-once loop does.
+    ///
+    /// A reset does not change this. It becomes `false` when a member commits another offset outside a transaction.
+    pub is_transactional: bool,
 }
 
 /// The offset that [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) moves a group to.
@@ -399,7 +403,8 @@ impl OffsetResetTarget {
 
 pub(crate) fn group_offset(partition: TopicPartition, commit: OffsetCommit, topic_id: Option<TopicId>) -> GroupOffset {
     let committed = CommittedOffset::from_stored(commit.value, topic_id);
-    GroupOffset { partition, committed, timestamp: commit.commit_timestamp }
+    let is_transactional = commit.source == OffsetSource::Transaction;
+    GroupOffset { partition, committed, timestamp: commit.commit_timestamp, is_transactional }
 }
 
 pub(crate) fn group_description(

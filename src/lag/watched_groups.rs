@@ -4,7 +4,8 @@
 //! which the monitor averages rates. Every check examines all offsets of the active groups. The work for the other
 //! groups, which are *idle*, does not grow with their number:
 //!
-//! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change, or one of their topics has grown.
+//! - Their offsets are fetched again only when the [`GroupDirectory`] reports a change, or one of their topics has
+//!   grown.
 //! - To keep their alerts current, each check *probes* a few of their offsets in each partition: those that retention
 //!   or a truncation would reach first ([`OffsetRanking`]).
 //! - To keep their gauges current, the groups are *refreshed* in turn: a check examines all offsets of a group. The

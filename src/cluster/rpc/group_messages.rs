@@ -10,8 +10,8 @@ use crate::error::{Error, Result};
 use crate::group::state_machine::{
     Assignor, CommittedOffsets, Epoch, GroupList, GroupProtocol, GroupSnapshot, GroupState, GroupSummary,
     HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDescription, MemberDetails, MemberReport,
-    OffsetAndMetadata, OffsetCommit, PartitionSet, ReconciliationPhase, Reply, ResetId, Revocation, Subscription,
-    decode_partitions, encode_partitions,
+    OffsetAndMetadata, OffsetCommit, OffsetSource, PartitionSet, ReconciliationPhase, Reply, ResetId, Revocation,
+    Subscription, decode_partitions, encode_partitions,
 };
 use crate::ids::PartitionId;
 use crate::protocol::{
@@ -176,6 +176,8 @@ pub(crate) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
             error: None,
             commit_timestamp: committed.commit_timestamp,
             last_reset: committed.last_reset.0,
+            is_transactional: committed.source == OffsetSource::Transaction,
+            is_added_partition: committed.source == OffsetSource::AddedPartition,
         };
         ((name.topic, committed.topic_id), partition)
     });
@@ -195,8 +197,13 @@ pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
             let value =
                 OffsetAndMetadata::from_kafka(partition.committed_offset, partition.committed_leader_epoch, metadata);
             let last_reset = ResetId(partition.last_reset);
+            let source = match (partition.is_transactional, partition.is_added_partition) {
+                (true, _) => OffsetSource::Transaction,
+                (false, true) => OffsetSource::AddedPartition,
+                (false, false) => OffsetSource::Commit,
+            };
             let committed =
-                OffsetCommit { last_reset, ..OffsetCommit::new(value, partition.commit_timestamp, topic_id) };
+                OffsetCommit { last_reset, source, ..OffsetCommit::new(value, partition.commit_timestamp, topic_id) };
             offsets.push(((&*name, partition.partition_index).into(), committed));
         }
     }

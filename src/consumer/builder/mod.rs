@@ -239,8 +239,8 @@ impl ConsumerBuilder {
         /// own first commit. [`StartOffset::Time`] applies to every partition without a committed offset, including
         /// those of a topic that is added to the subscription.
         ///
-        /// No start offset applies to a partition that is
-        /// [added](crate::Log::increase_partitions_to) to one of the group's topics. The group is at offset 0 there.
+        /// A group starts at offset 0 in a partition that is [added](crate::Log::increase_partitions_to) to one of its
+        /// topics. Only a [`StartOffset::Time`] that is later than the group's last commit applies there.
         ///
         /// Default: [`StartOffset::Earliest`]. Kafka: `auto.offset.reset` (default: `latest`).
         start_offset;

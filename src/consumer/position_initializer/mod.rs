@@ -18,7 +18,7 @@ use super::position::{FetchPosition, Position, StartOffset};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::client::PendingReply;
-use crate::group::state_machine::{CommittedOffsets, OffsetCommit};
+use crate::group::state_machine::{CommittedOffsets, OffsetCommit, OffsetSource};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 use crate::util::trace;
@@ -149,7 +149,7 @@ impl PositionInitializer {
         if has_position {
             return Ok(());
         }
-        if let Some(commit) = committed {
+        if let Some(commit) = committed.filter(|commit| self.starts_at(commit)) {
             let position = Position::new(commit.value.offset, commit.value.leader_epoch);
             fetcher.assignment_mut().seek(index, FetchPosition::At(position));
             fetcher.assignment_mut().state_mut(index).committed = Some(position);
@@ -161,6 +161,15 @@ impl PositionInitializer {
         // it has not processed.
         fetcher.assignment_mut().require_start_commit(index);
         Ok(())
+    }
+
+    /// Returns whether `commit` takes precedence over the start offset. The only exception is an added partition of a
+    /// group that had not reached its start time when it last committed.
+    fn starts_at(&self, commit: &OffsetCommit) -> bool {
+        match self.start_offset {
+            StartOffset::Time(time) if commit.source == OffsetSource::AddedPartition => time <= commit.commit_timestamp,
+            _ => true,
+        }
     }
 }
 

@@ -24,7 +24,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetOrigin, OffsetUsage, ResetId};
+use super::offsets::{Grace, OffsetAndMetadata, OffsetCommit, OffsetSource, OffsetUsage, ResetId};
 use super::partition_set::PartitionSet;
 use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
@@ -88,6 +88,7 @@ record_structs! {
         renewal: Option<RenewalValue> [tag 10000],
         grace: Option<GraceValue> [tag 10001],
         initial_partitions: Option<u32> [tag 10002],
+        follows_transaction: bool [tag 10003],
         last_reset: u64 [tag 10004],
     }
 
@@ -241,7 +242,9 @@ fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
     // Only version 4 has tagged fields, and only version 1 has an expire timestamp.
-    let needs_tagged_fields = committed.topic_id.is_some()
+    let follows_transaction = committed.source == OffsetSource::Transaction;
+    let needs_tagged_fields = follows_transaction
+        || committed.topic_id.is_some()
         || committed.usage != OffsetUsage::default()
         || committed.last_reset != ResetId::default()
         || committed.initial_partitions.is_some();
@@ -267,6 +270,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
         grace: committed.usage.grace.map(|Grace { as_of, elapsed }| GraceValue { as_of, elapsed }),
         last_reset: committed.last_reset.0,
         initial_partitions: committed.initial_partitions,
+        follows_transaction,
     };
     OFFSET_FORMAT.encode_record(&stored, version)
 }
@@ -284,7 +288,7 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
             grace: stored.grace.map(|GraceValue { as_of, elapsed }| Grace { as_of, elapsed }),
         },
         last_reset: ResetId(stored.last_reset),
-        origin: OffsetOrigin::Commit,
+        source: if stored.follows_transaction { OffsetSource::Transaction } else { OffsetSource::Commit },
         initial_partitions: stored.initial_partitions,
     })
 }

@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
-use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetUsage, ResetId};
+use super::offsets::{OffsetAndMetadata, OffsetCommit, OffsetSource, OffsetUsage, ResetId};
 use super::partition_set::PartitionSet;
 use super::protocol::{Epoch, MemberIdentity};
 use super::reconcile::CurrentAssignment;
@@ -54,7 +54,8 @@ pub(super) fn commit(
     if !partitions.is_empty() {
         return Err(Error::OffsetsReset { group: group.to_owned(), partitions: partitions.into_iter().collect() });
     }
-    Ok((commit_events(state, now, group, offsets, Origin::Progress), Reply::Done))
+    let origin = if member.is_some() { Origin::MemberProgress } else { Origin::Progress };
+    Ok((commit_events(state, now, group, offsets, origin), Reply::Done))
 }
 
 impl GroupCoordinatorShard {
@@ -300,8 +301,10 @@ pub(super) fn offset_tombstone(group: &str, partition: &TopicPartition) -> Event
 }
 
 /// Why offsets are stored.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
+    MemberProgress,
+    /// The sender is not a member. Kafka's tools also reset a group in this way.
     Progress,
     Reset,
 }
@@ -326,12 +329,25 @@ fn commit_events(
         let offset = OffsetAndMetadata { leader_epoch, known_reset: None, ..offset };
         let previous_reset = state.group(group).map_or_default(|entry| entry.offsets.last_reset(&partition));
         let last_reset = match origin {
-            Origin::Progress => previous_reset,
+            Origin::MemberProgress | Origin::Progress => previous_reset,
             Origin::Reset => previous_reset.max(state.reset_horizon()).next(),
         };
         let topic_id = state.stored_topic_id(&partition.topic);
         let initial_partitions = added_partitions.as_ref().and_then(|added| added.initial_partitions(&partition));
-        let committed = OffsetCommit { usage, last_reset, initial_partitions, ..OffsetCommit::new(offset, now.wall, topic_id) };
+        // A transactional commit gets its source from its batch, when it is applied.
+        let source = match state.group(group).and_then(|entry| entry.offsets.get(&partition)) {
+            Some(previous) if origin != Origin::MemberProgress || previous.value.offset == offset.offset => {
+                previous.source
+            }
+            _ => OffsetSource::Commit,
+        };
+        let committed = OffsetCommit {
+            usage,
+            last_reset,
+            source,
+            initial_partitions,
+            ..OffsetCommit::new(offset, now.wall, topic_id)
+        };
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }
     events

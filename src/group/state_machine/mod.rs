@@ -154,7 +154,7 @@ pub(crate) use expire::{MAX_GRACE_PERIOD, MAX_KEEP_ALIVE_AGE};
 pub(crate) use member::{
     AssignmentChanges, Contact, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine, PendingRevocation,
 };
-pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit, OffsetOrigin, ResetId};
+pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit, OffsetSource, ResetId};
 pub(crate) use partition_set::PartitionSet;
 pub(crate) use process::{NodeProcess, Restart};
 pub use protocol::{Assignor, GroupProtocol, GroupState};

@@ -76,7 +76,7 @@ pub(crate) struct OffsetCommit {
     pub(crate) usage: OffsetUsage,
     /// The latest reset of the partition, up to and including this commit.
     pub(crate) last_reset: ResetId,
-    pub(crate) origin: OffsetOrigin,
+    pub(crate) source: OffsetSource,
     /// The topic's partition count when the group began to read it. Only the offset of partition 0 has this field.
     /// [`AddedPartitions`](super::topics::AddedPartitions) explains its use.
     pub(crate) initial_partitions: Option<u32>,
@@ -84,9 +84,12 @@ pub(crate) struct OffsetCommit {
 
 /// How a group came by an offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum OffsetOrigin {
+pub(crate) enum OffsetSource {
     #[default]
     Commit,
+    /// A transaction has committed this offset, or an earlier one that no member has advanced outside a transaction
+    /// since. A reset therefore keeps this source.
+    Transaction,
     /// The offset is not stored. It is the start of a partition that was added to one of the group's topics.
     AddedPartition,
 }
@@ -100,7 +103,7 @@ impl OffsetCommit {
             topic_id,
             usage: OffsetUsage::default(),
             last_reset: ResetId::default(),
-            origin: OffsetOrigin::default(),
+            source: OffsetSource::default(),
             initial_partitions: None,
         }
     }
@@ -234,7 +237,9 @@ impl OffsetStore {
             self.drop_pending(partition);
             return;
         };
-        let entry = OffsetEntry { record_offset: context.offset, committed: committed.clone() };
+        let source = if context.producer.is_some() { OffsetSource::Transaction } else { committed.source };
+        let entry =
+            OffsetEntry { record_offset: context.offset, committed: OffsetCommit { source, ..committed.clone() } };
         let offsets = match context.producer {
             Some(producer) => self.pending.entry(producer.id).or_default(),
             None => &mut self.committed,

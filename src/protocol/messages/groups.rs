@@ -259,7 +259,9 @@ structs! {
         metadata: Option<String>,
         error: Option<Error>,
         commit_timestamp: Timestamp [tag 10000],
+        is_transactional: bool [tag 10001],
         /// The latest reset of the partition, or 0.
         last_reset: u64 [tag 10002],
+        is_added_partition: bool [tag 10003],
     }
 }

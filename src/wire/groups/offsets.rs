@@ -9,7 +9,7 @@ use super::{MAX_ENTRIES, check_group, execute, reserve_growth, to_code};
 use crate::directory::local_topics::Topic;
 use crate::error::{Error, Result};
 use crate::group::state_machine::{
-    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, OffsetOrigin, Reply, check_offsets,
+    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, OffsetSource, Reply, check_offsets,
 };
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
@@ -399,7 +399,7 @@ async fn read_offsets(
     context.session.known_resets.lock().use_group(group, || coordinator.reset_horizon(group));
     let mut committed = execute(context, command).await?.into_all_offsets()?;
     // As in Kafka, the client's `auto.offset.reset` applies to an added partition.
-    committed.retain(|(_, commit)| commit.origin != OffsetOrigin::AddedPartition);
+    committed.retain(|(_, commit)| commit.source != OffsetSource::AddedPartition);
     context.session.known_resets.lock().record_fetch(group, &committed);
 
     let mut offsets = FetchedOffsets::new();

@@ -257,7 +257,7 @@ layout!(PartitionInfo:
     log_start_offset, last_stable_offset, high_watermark, log_end_offset, segments, size_bytes, leader_epoch,
     appended_bytes, local_log_start_offset, tiered_offset, remote_bytes);
 layout!(SegmentSummary: base_offset, end_offset, bytes);
-layout!(GroupOffset: partition, committed, timestamp);
+layout!(GroupOffset: partition, committed, timestamp, is_transactional [tag 10000]);
 layout!(CommittedOffset: offset, leader_epoch, metadata, topic_id);
 layout!(Position: offset, leader_epoch, topic_id);
 impl Nullable for TopicConfig {}

@@ -203,6 +203,9 @@ fn reset_of_all_partitions_covers_added_partitions(mode: Mode) {
     fixture.log.increase_partitions_to("t", 2).unwrap();
     fixture.send("t", 1, 3);
     let reset = |target| fixture.log.reset_group_offsets("g", All, target).unwrap();
+    assert_eq!(reset(OffsetResetTarget::Shift(1)), [(PARTITION.into(), Offset(0)), (("t", 1).into(), Offset(1))]);
+    // A number means nothing in a partition without an offset.
+    fixture.log.delete_group_offsets("g", [("t", 1)]).unwrap();
     assert_eq!(reset(OffsetResetTarget::Shift(1)), [(PARTITION.into(), Offset(0))]);
     assert_eq!(reset(OffsetResetTarget::Latest), [(PARTITION.into(), Offset(0)), (("t", 1).into(), Offset(3))]);
 }

@@ -22,6 +22,7 @@ use crate::support::sample;
 local_and_remote!(
     output_and_offsets_commit_atomically,
     replaced_consumer_cannot_commit,
+    offset_is_known_as_transactional_until_a_plain_commit,
     fenced_or_timed_out_producer_commits_no_offsets,
     rejects_offsets_with_different_topic_id,
     transaction_offsets_support_manual_assignment
@@ -245,4 +246,26 @@ fn assert_atomic_at_every_operation(durability: Durability, restart: fn(ClientFi
             return;
         }
     }
+}
+
+fn offset_is_known_as_transactional_until_a_plain_commit(mode: Mode) {
+    let is_transactional =
+        |fixture: &ClientFixture| fixture.log.describe_group("g").unwrap().offsets[0].is_transactional;
+    let fixture = setup(mode);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    let mut producer = fixture.log.transactional_producer("a").open().unwrap();
+    read_input(&fixture, &mut producer, &mut consumer).unwrap().commit().unwrap();
+    fixture.advance(Duration::from_millis(10));
+    consumer.close().unwrap();
+    drop(producer);
+    assert!(is_transactional(&fixture));
+
+    fixture.log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
+    let fixture = fixture.reopen();
+    assert!(is_transactional(&fixture));
+
+    let mut consumer = fixture.member("orders").open().unwrap();
+    assert_eq!(fixture.join_and_drain(&mut consumer).len(), 5);
+    consumer.commit().unwrap();
+    assert!(!is_transactional(&fixture));
 }

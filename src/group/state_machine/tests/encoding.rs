@@ -262,7 +262,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
             expire_timestamp: expires.map(Timestamp),
             usage: offsets::OffsetUsage::default(),
             last_reset: ResetId::default(),
-            origin: offsets::OffsetOrigin::Commit,
+            source: offsets::OffsetSource::Commit,
             initial_partitions: None,
         },
     )

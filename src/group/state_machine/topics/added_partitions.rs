@@ -16,7 +16,7 @@
 //! Growing a topic writes nothing here, so it does not matter whether the coordinator was running at the time.
 
 use super::{AssignableTopic, TopicsSnapshot};
-use crate::group::state_machine::offsets::{OffsetAndMetadata, OffsetCommit, OffsetOrigin, OffsetStore};
+use crate::group::state_machine::offsets::{OffsetAndMetadata, OffsetCommit, OffsetSource, OffsetStore};
 use crate::types::TopicPartition;
 use crate::util::collections::SortedMap;
 
@@ -103,7 +103,7 @@ impl<'a> AddedPartitions<'a> {
 fn start_beside(first: &OffsetCommit) -> OffsetCommit {
     let value = OffsetAndMetadata::from_kafka(0, None, String::new());
     OffsetCommit {
-        origin: OffsetOrigin::AddedPartition,
+        source: OffsetSource::AddedPartition,
         ..OffsetCommit::new(value, first.commit_timestamp, first.topic_id)
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn prepare_groups(
             });
         }
         let lowered = OffsetCommit {
-            origin: commit.origin,
+            source: commit.source,
             initial_partitions: commit.initial_partitions,
             ..OffsetCommit::new(value, now, commit.topic_id)
         };

@@ -1,11 +1,13 @@
 //! `taffrail groups`: shows the lag of consumer groups, resets their offsets, and deletes them.
 
+mod replay;
+
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::json;
-use taffrail::admin::{GroupDescription, GroupMember, GroupProtocol, OffsetResetTarget};
+use taffrail::admin::{GroupDescription, GroupMember, GroupOffset, GroupProtocol, OffsetResetTarget};
 use taffrail::consumer::PartitionSelector;
 use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
 use taffrail::{Error, Offset, TopicPartition};
@@ -212,7 +214,9 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -> Result<ExitCode> {
     let log = &mut *arguments.location.open(Access::Plan { write: arguments.write })?;
     let selector = arguments.topic.as_ref();
-    let committed = offsets_before_reset(log, arguments, group)?;
+    let old_offsets = offsets_before_reset(log, arguments, group)?;
+    let committed: BTreeMap<_, _> =
+        old_offsets.iter().map(|old| (old.partition.clone(), old.committed.offset)).collect();
     let partitions = match selector {
         Some(selector) => log.select(selector)?,
         None if target.is_numeric() => committed.keys().cloned().collect(),
@@ -223,6 +227,10 @@ fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -
     for name in partitions {
         let offset = resolve_target(log, &name, target, committed.get(&name).copied())?;
         offsets.push((name, offset));
+    }
+    replay::warn_about_repeated_output(group, &old_offsets, &offsets);
+    if let ResetTarget::Position(Position::Time(time)) = target {
+        replay::note_time_before_start(log, time, &offsets)?;
     }
     if arguments.write {
         let selector = match selector {
@@ -249,22 +257,18 @@ fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -
 }
 
 /// Returns the committed offsets of `group`, and fails if the group cannot be reset.
-fn offsets_before_reset(
-    log: &mut dyn Backend,
-    arguments: &Arguments,
-    group: &str,
-) -> Result<BTreeMap<TopicPartition, Offset>> {
+fn offsets_before_reset(log: &mut dyn Backend, arguments: &Arguments, group: &str) -> Result<Vec<GroupOffset>> {
     // A new group has no committed offsets, so only --topic can select its partitions. With --running, the user expects
     // the group to exist, so an unknown name is a typing error.
     let may_create = arguments.topic.is_some() && !arguments.running;
     match log.describe_group(group) {
         Ok(found) => {
             check_movable(log, &found, arguments.running)?;
-            Ok(found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect())
+            Ok(found.offsets)
         }
         Err(error) if may_create && matches!(error.downcast_ref(), Some(Error::UnknownGroup { .. })) => {
             note(format_args!("note: the group {group:?} does not exist, so the reset creates it"));
-            Ok(BTreeMap::new())
+            Ok(Vec::new())
         }
         Err(error) => Err(error),
     }
