@@ -138,7 +138,8 @@ impl World {
             }
             Err(ref error) => self.assert_error_allowed(error, "failed to add partitions"),
         }
-        self.model.topic(name).may_have_grown = true;
+        let first_added = &mut self.model.topic(name).first_added_partition;
+        *first_added = Some(first_added.unwrap_or(u32::MAX).min(current.get_partitions()));
         // Earlier failed calls can leave several configs possible. Any of them may now have the new partition count.
         for config in self.model.topic(name).configs.clone() {
             self.model.topic(name).add_possible_config(&config.partitions(total));
@@ -158,7 +159,8 @@ impl World {
         match result {
             Ok(()) => self.on_config_change(name, config, /* is certain */ true),
             Err(Error::InvalidConfig { setting: "cleanup.policy", .. })
-                if self.model.topic(name).may_have_grown && config.get_cleanup_policy().compacts() => {}
+                if self.model.topic(name).first_added_partition.is_some() && config.get_cleanup_policy().compacts() => {
+            }
             Err(Error::InvalidPartitions { .. }) => {
                 assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }

@@ -238,7 +238,7 @@ impl World {
             ExpectedPosition::Unknown if self.errors_allowed => partition.log_start_offset().0,
             _ => return,
         };
-        let query = self.offset_query(&topic_partition.topic, /* require stable */ false);
+        let query = self.offset_query(topic_partition, /* require stable */ false);
         let may_have_no_commit = self.model.is_possible_offset(group_index, topic_partition, query, None)
             || self.may_have_expired(group_index, topic_partition)
             || self.model.groups[group_index].is_corrupt;
@@ -274,9 +274,13 @@ impl World {
             return;
         }
         for (topic_partition, _) in started {
-            let query = self.offset_query(&topic_partition.topic, /* require stable */ false);
+            let query = self.offset_query(&topic_partition, /* require stable */ false);
             let is_missing = self.model.is_possible_offset(group_index, &topic_partition, query, None);
-            assert!(!is_missing, "the group has no offset for {topic_partition} after its first poll");
+            // The start of an added partition need not be stored.
+            assert!(
+                !is_missing || query.may_be_added,
+                "the group has no offset for {topic_partition} after its first poll"
+            );
             self.trace.count("start offsets stored");
         }
     }
@@ -313,7 +317,7 @@ impl World {
         offset: Option<u64>,
     ) {
         let Some(offset) = offset else { return };
-        let query = self.offset_query(&topic_partition.topic, /* require stable */ true);
+        let query = self.offset_query(topic_partition, /* require stable */ true);
         let assigned = self.assigned_partition(group_index, member_index, topic_partition);
         if Some(assigned.topic) != query.topic {
             return;

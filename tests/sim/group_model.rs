@@ -102,6 +102,8 @@ pub(super) enum CommitOutcome {
 pub(super) struct OffsetQuery {
     /// The current id of the topic, if it exists.
     pub(super) topic: Option<TopicId>,
+    /// Whether the partition may have been added to its topic. A group can then be at offset 0 without a commit.
+    pub(super) may_be_added: bool,
     /// Whether the read waits for pending transactional commits (KIP-447).
     pub(super) require_stable: bool,
     pub(super) now: MonotonicTime,
@@ -120,6 +122,7 @@ impl Candidate {
         match (self.visible_value(query), observed) {
             (Some(value), Some(offset)) => value.span.contains(offset),
             (None, None) => true,
+            (None, Some(0)) => query.may_be_added,
             _ => false,
         }
     }
@@ -240,10 +243,11 @@ impl Model {
     ) -> Option<OffsetValue> {
         let model = &mut self.groups[group];
         let value = observed.zip(query.topic);
+        let is_start = query.may_be_added && observed == Some(0);
         let is_match = |(partition, span): &(TopicPartition, OffsetSpan)| {
             partition == topic_partition && observed.is_some_and(|offset| span.contains(offset))
         };
-        let was_sent = value.is_none() || model.sent_offsets.iter().any(is_match);
+        let was_sent = value.is_none() || is_start || model.sent_offsets.iter().any(is_match);
         assert!(was_sent, "group {group} has offset {observed:?} for {topic_partition}, which was never committed");
         let value = value.map(|(offset, topic)| OffsetValue {
             topic,

@@ -180,10 +180,12 @@ impl World {
         has_more
     }
 
-    /// Returns the context for reading a committed offset of the topic `name` now.
-    pub(super) fn offset_query(&self, name: &str, require_stable: bool) -> OffsetQuery {
-        let topic = self.describe_topic(name).map(|topic| topic.id);
-        OffsetQuery { topic, require_stable, now: self.clock.monotonic() }
+    /// Returns the context for reading a committed offset of the partition `name` now.
+    pub(super) fn offset_query(&self, name: &TopicPartition, require_stable: bool) -> OffsetQuery {
+        let topic = self.describe_topic(&name.topic).map(|topic| topic.id);
+        let first_added = self.model.topics.get(&name.topic).and_then(|topic| topic.first_added_partition);
+        let may_be_added = first_added.is_some_and(|first| first <= name.partition);
+        OffsetQuery { topic, may_be_added, require_stable, now: self.clock.monotonic() }
     }
 
     /// Registers the offsets that opening a consumer commits, if the group starts at the end. Also returns the outcome
@@ -272,12 +274,15 @@ impl World {
         offset: Option<u64>,
         require_stable: bool,
     ) -> Option<OffsetValue> {
-        let query = self.offset_query(&topic_partition.topic, require_stable);
+        let query = self.offset_query(topic_partition, require_stable);
         if query.topic.is_none() && offset.is_some() && self.errors_allowed {
             // The topic was deleted, but a fault has delayed deleting its offsets.
             return None;
         }
-        if offset.is_none() && self.may_have_expired(group_index, topic_partition) {
+        let is_unexplained_start = query.may_be_added
+            && offset == Some(0)
+            && !self.model.is_possible_offset(group_index, topic_partition, query, offset);
+        if (offset.is_none() || is_unexplained_start) && self.may_have_expired(group_index, topic_partition) {
             self.on_offset_missing(group_index, topic_partition, query);
         }
         if self.model.groups[group_index].is_corrupt

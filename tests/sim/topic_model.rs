@@ -32,8 +32,8 @@ pub(super) struct TopicModel {
     pub(super) may_use_append_time: bool,
     /// Whether compaction may ever have been enabled.
     pub(super) is_compacted: bool,
-    /// Whether partitions may ever have been added.
-    pub(super) may_have_grown: bool,
+    /// The lowest partition that may ever have been added.
+    pub(super) first_added_partition: Option<u32>,
     /// The shortest tombstone retention that may ever have been in effect.
     pub(super) min_delete_retention: Duration,
 }
