@@ -36,6 +36,8 @@
 //!
 //! `idle` keeps clients open for days and months without any calls, on a cluster of its own.
 //!
+//! `service` runs the guide's loops with default polls, slow handlers and resets, on the cluster of `service_host`.
+//!
 //! `deploys` restarts a service with the default settings, and limits the time for which its partitions go unread.
 //! `leases` does the same in the middle of transactions, and limits the time for which they block their readers.
 //! `clean_restarts` checks that a rolling deploy fails no call and logs no warning.
@@ -100,6 +102,9 @@ mod rng;
 mod rollback;
 mod scale;
 mod scenarios;
+#[path = "../sim/service/mod.rs"]
+mod service;
+mod service_host;
 #[path = "../sim/settings.rs"]
 mod settings;
 mod simulation;
@@ -262,6 +267,7 @@ fn invariants_hold_under_faults() {
         (MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS),
         (500, RARE_EVENTS),
         (500, untiered_events),
+        service::REQUIRED_EVENTS,
         // About one seed in a thousand has this event. `retries` tests it directly.
         (10_000, &["mismatches with an unknown outcome"]),
         #[cfg(feature = "tiering")]

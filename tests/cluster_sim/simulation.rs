@@ -121,6 +121,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     if let Some(tier) = plan.tier {
         tier::scenarios::run(plan, tier, model);
     }
+    crate::service_host::run(plan, model);
 }
 
 fn start(plan: Plan, model: &SharedModel) -> World {

@@ -21,6 +21,7 @@
 //! - Group members: `members`, `polls`, `pending`, `commits`, `consumer_txns`, `assignment` and `listener`.
 //! - Faults: `faults`, `restart` and `time_faults`.
 //! - Days and months without any calls: `idle` and `idle_clients`.
+//! - The guide's loops with default polls, slow handlers and resets: `service` and `service_host`.
 //! - Models: `model`, `topic_model`, `txn_model`, `group_model`, `progress`, `handlers` and `end_offsets`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
 //!   faults stop. `disk_full` then fills the disk and recovers from that. `expiry` lets the records reach their age.
@@ -46,6 +47,9 @@ mod group_liveness;
 mod group_model;
 mod groups;
 mod handlers;
+#[path = "../support/hooked_storage.rs"]
+#[expect(dead_code, unreachable_pub, reason = "the simulator needs only one hook")]
+mod hooked_storage;
 mod idle;
 mod idle_clients;
 mod invariants;
@@ -65,6 +69,8 @@ mod restart;
 mod retention;
 mod rng;
 mod scan;
+mod service;
+mod service_host;
 mod settings;
 #[cfg_attr(not(feature = "slow-tests"), path = "no_tiering.rs")]
 mod tiering;
@@ -103,7 +109,10 @@ struct Failure {
 /// Runs the simulation for one seed.
 fn run(seed: u64) -> Result<RunReport, Failure> {
     let mut world = World::new(seed);
-    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        world.run();
+        service_host::run(seed, &mut world.trace);
+    }));
     let Err(panic) = result else { return Ok(world.take_report()) };
     let violation = trace::panic_message(&*panic);
     let failure =
@@ -134,6 +143,7 @@ fn invariants_hold_under_faults() {
     println!("{count} seeds in {seconds:.1} s\n{counters}");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
+    counters.assert_coverage(count, &[service::REQUIRED_EVENTS]);
     if cfg!(feature = "slow-tests") && counts::env_number("SIM_TIERED") != Some(0) {
         counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
     }
