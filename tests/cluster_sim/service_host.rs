@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use taffrail::Log;
 use taffrail::clock::MonotonicTime;
+use taffrail::config::ClusterConfig;
 
 use crate::model::SharedModel;
 use crate::plan::{Plan, millis};
@@ -21,13 +22,24 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     if !has_random_faults || !rng.one_in(4) {
         return;
     }
+    let has_default_timers = rng.one_in(8);
     let cluster = TestCluster::builder(DATA_NODES)
         .seed(plan.seed)
         .config(|config| config.offsets_topic_partitions(1).transaction_topic_partitions(1))
+        .config(|config| if has_default_timers { config } else { with_slow_timers(config) })
         .start();
     // Polls grow only if commits take time.
     cluster.set_round_trip(millis(rng.pick(&[2, 2, 10])));
     service::run(&Nodes { cluster }, &mut rng, &mut model.lock().trace);
+}
+
+/// Makes the nodes exchange fewer messages, so that the minutes of a slow poll take less real time.
+fn with_slow_timers(config: ClusterConfig) -> ClusterConfig {
+    config
+        .heartbeat_interval(millis(2_500))
+        .session_timeout(millis(8_000))
+        .election_timeout(millis(8_000))
+        .max_fetch_wait(millis(5_000))
 }
 
 struct Nodes {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::consumer::{ConsumerRecord, ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
-use taffrail::{Consumer, Error, Log, Result, TopicPartition, TransactionalProducer};
+use taffrail::{Consumer, Error, Log, TopicPartition, TransactionalProducer};
 
 use super::model::{Assigner, MemberId, Order};
 use super::speed::Speed;
@@ -196,7 +196,7 @@ impl<'a> Member<'a> {
     }
 
     /// Returns the value of a call that has succeeded, and panics on an error that no stall or reset explains.
-    fn check<T>(&self, call: &str, result: Result<T>) -> Option<T> {
+    fn check<T>(&self, call: &str, result: taffrail::Result<T>) -> Option<T> {
         self.apply_changes();
         let error = match result {
             Ok(value) => return Some(value),
@@ -215,6 +215,9 @@ impl<'a> Member<'a> {
     /// Records the size of a poll. Sleeps if the poll is empty, for twice as long each time.
     async fn after_poll(&mut self, count: usize) {
         if count == 0 {
+            if self.idle_sleep == MAX_IDLE_SLEEP && self.rng.one_in(3) {
+                self.speed = Speed::quick(&mut self.rng);
+            }
             self.service.sleep(self.idle_sleep).await;
             self.idle_sleep = MAX_IDLE_SLEEP.min(2 * self.idle_sleep);
             return;

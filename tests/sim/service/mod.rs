@@ -34,7 +34,7 @@ pub(crate) const INVOICES: &str = "invoices";
 const STEPS: usize = 30;
 const MAX_MEMBERS: usize = 3;
 /// No burst is sent once this many orders exist.
-const MAX_ORDERS: usize = 12_000;
+const MAX_ORDERS: usize = 15_000;
 /// The time within which the group must catch up after the last step. It includes the longest slow period of a handler.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3_600);
 
@@ -106,6 +106,7 @@ enum Action {
     Leave,
     Reset,
     Disturb,
+    AwaitGroup,
 }
 
 /// Sends the orders, starts and stops the members, and resets the group.
@@ -116,6 +117,8 @@ struct Operator<'a> {
     producer: Producer,
     partition_count: u32,
     key_count: u64,
+    /// The most times that a handler fails on one order.
+    max_failures: u64,
     tasks: Tasks<'a>,
     /// For each running member, the flag that asks it to stop.
     stop_flags: Vec<Rc<Cell<bool>>>,
@@ -127,6 +130,7 @@ pub(crate) fn run(host: &dyn Host, rng: &mut Rng, trace: &mut Trace) {
     let kind = Loop::random(rng);
     let partition_count = rng.pick(&[1, 2, 2, 4]);
     let key_count = rng.pick(&[40, 1_000]);
+    let max_failures = rng.pick(&[0, 1, 8]);
     let log = host.log(rng);
     for topic in [ORDERS, INVOICES] {
         log.create_topic(topic, TopicConfig::new().partitions(partition_count)).unwrap();
@@ -148,6 +152,7 @@ pub(crate) fn run(host: &dyn Host, rng: &mut Rng, trace: &mut Trace) {
         log,
         partition_count,
         key_count,
+        max_failures,
         tasks: Tasks::new(host, &service.timer),
         stop_flags: Vec::new(),
         last_member_id: 0,
@@ -168,6 +173,7 @@ impl Operator<'_> {
             (2, Action::Leave),
             (5, Action::Reset),
             (1, Action::Disturb),
+            (2, Action::AwaitGroup),
         ]);
         match action {
             Action::SendFew => self.send(1, 80),
@@ -176,6 +182,7 @@ impl Operator<'_> {
             Action::Join => self.start_member(),
             Action::Leave => self.stop_member(),
             Action::Reset => self.reset(),
+            Action::AwaitGroup => self.await_group(Duration::from_secs(400)),
             Action::Disturb => {
                 let description = self.service.host.disturb(self.rng);
                 self.service.log(format_args!("{description}"));
@@ -192,7 +199,7 @@ impl Operator<'_> {
         self.service.log(format_args!("{count} orders arrive"));
         for _ in 0..count {
             let key = self.rng.below(self.key_count) as u32;
-            let failures = if self.rng.one_in(3_000) { self.rng.between(1, 8) } else { 0 };
+            let failures = if self.rng.one_in(3_000) { self.rng.between(0, self.max_failures) } else { 0 };
             let order = self.service.model.borrow_mut().add_order(key % self.partition_count, key, failures);
             let _ = self.producer.send(ORDERS, record_of(order)).unwrap();
         }
@@ -281,6 +288,20 @@ impl Operator<'_> {
         }
     }
 
+    /// Runs until the group has committed all orders, or for `timeout`.
+    fn await_group(&mut self, timeout: Duration) {
+        let deadline = self.service.host.now().after(timeout);
+        let mut wait = Duration::from_millis(100);
+        while !self.service.model.borrow().is_caught_up() && self.service.host.now() < deadline {
+            if self.stop_flags.is_empty() {
+                self.start_member();
+            }
+            self.tasks.run_for(wait);
+            wait = Duration::from_secs(20).min(2 * wait);
+            self.check_committed_offsets();
+        }
+    }
+
     /// Lets the group catch up, and checks what it has made of the orders.
     fn finish(mut self) {
         let service = self.service;
@@ -290,21 +311,8 @@ impl Operator<'_> {
             // A consumer that is not a member may learn of a reset only from a commit, and so not while it is idle.
             self.send(50, 50);
         }
-        let deadline = service.host.now().after(CATCH_UP_TIME);
-        let mut wait = Duration::from_millis(100);
-        while !service.model.borrow().is_caught_up() {
-            assert!(
-                service.host.now() < deadline,
-                "liveness: the service does not catch up: {}",
-                service.model.borrow()
-            );
-            if self.stop_flags.is_empty() {
-                self.start_member();
-            }
-            self.tasks.run_for(wait);
-            wait = Duration::from_secs(20).min(2 * wait);
-            self.check_committed_offsets();
-        }
+        self.await_group(CATCH_UP_TIME);
+        assert!(service.model.borrow().is_caught_up(), "liveness: the service lags: {}", service.model.borrow());
         self.stop_all_members();
         self.check_committed_offsets();
         if service.kind == Loop::ExactlyOnce {

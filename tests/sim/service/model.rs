@@ -248,11 +248,14 @@ impl Model {
             self.partitions[order.partition as usize].keys.get_mut(&order.key).unwrap().value = Some(order.offset);
         }
         for (index, (partition, counts)) in self.partitions.iter().zip(counts).enumerate() {
-            for (offset, (order, count)) in partition.orders.iter().zip(counts).enumerate() {
-                let expected = order.expected_invoices;
-                assert!(
-                    count == expected,
-                    "wrong count: offset {offset} of partition {index} is billed {count} times instead of {expected}"
+            let expected = |offset: usize| partition.orders[offset].expected_invoices;
+            let wrong: Vec<_> = (0..counts.len()).filter(|offset| counts[*offset] != expected(*offset)).collect();
+            if let Some(&worst) = wrong.iter().max_by_key(|offset| counts[**offset]) {
+                panic!(
+                    "wrong counts: {} orders of partition {index}; offset {worst} is billed {} times instead of {}",
+                    wrong.len(),
+                    counts[worst],
+                    expected(worst)
                 );
             }
         }

@@ -1,7 +1,7 @@
 //! Decides how long a member's handler takes for each order.
 //!
 //! A handler keeps one speed for a period. A quick period lets the polls grow, and ends after a number of orders, so
-//! usually in the middle of a poll. A slow period ends after a time.
+//! usually in the middle of a poll. A slow period ends after a time. Either can also end while the member is idle.
 
 use std::time::Duration;
 
@@ -26,16 +26,16 @@ pub(super) struct Speed {
 
 impl Speed {
     pub(super) fn quick(rng: &mut Rng) -> Self {
-        let time_per_order = Duration::from_micros(rng.pick(&[0, 1, 1, 5, 1_000]));
-        Self { time_per_order, end: PeriodEnd::AfterOrders(rng.between(500, 6_000)) }
+        let time_per_order = Duration::from_micros(rng.pick(&[0, 0, 1, 1, 5, 200]));
+        Self { time_per_order, end: PeriodEnd::AfterOrders(rng.between(500, 4_000)) }
     }
 
     pub(super) fn random(rng: &mut Rng, now: MonotonicTime) -> Self {
         let (time_per_order, seconds) = rng.weighted(&[
-            (6, (Duration::ZERO, 0)),
-            (2, (SLOWEST / 25, 10)),
+            (3, (Duration::ZERO, 0)),
+            (1, (SLOWEST / 25, 10)),
             (2, (SLOWEST / 4, 330)),
-            (2, (SLOWEST, 20)),
+            (1, (SLOWEST, 20)),
             (5, (SLOWEST, 330)),
             (2, (SLOWEST, 700)),
             (1, (SLOWEST, 2_500)),
