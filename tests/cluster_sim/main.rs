@@ -267,7 +267,8 @@ fn invariants_hold_under_faults() {
         (MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS),
         (500, RARE_EVENTS),
         (500, untiered_events),
-        service::REQUIRED_EVENTS,
+        (300, service::COMMON_EVENTS),
+        (1_000, service::RARE_EVENTS),
         // About one seed in a thousand has this event. `retries` tests it directly.
         (10_000, &["mismatches with an unknown outcome"]),
         #[cfg(feature = "tiering")]

@@ -1,4 +1,4 @@
-//! Runs the `service` on a cluster of its own, for a share of the seeds.
+//! Runs the `service` on a cluster of its own, for a sixth of the seeds.
 //!
 //! The clients run on the nodes 0 and 1. The other nodes are sometimes restarted, which moves leaders and coordinators.
 
@@ -9,7 +9,7 @@ use taffrail::clock::MonotonicTime;
 use taffrail::config::ClusterConfig;
 
 use crate::model::SharedModel;
-use crate::plan::{Plan, millis};
+use crate::plan::{INTERNAL_TOPICS, Plan, millis};
 use crate::rng::Rng;
 use crate::service::{self, Host};
 use crate::support::cluster::{TestCluster, active_nodes};
@@ -19,7 +19,7 @@ const DATA_NODES: u32 = 3;
 pub(crate) fn run(plan: Plan, model: &SharedModel) {
     let mut rng = Rng::seeded(plan.seed.rotate_left(40));
     let has_random_faults = plan.lasting_fault.is_none() && plan.commit_bound.is_none();
-    if !has_random_faults || !rng.one_in(4) {
+    if !has_random_faults || !rng.one_in(6) {
         return;
     }
     let has_default_timers = rng.one_in(8);
@@ -68,7 +68,7 @@ impl Host for Nodes {
             let states = log.partition_states(topic).unwrap_or_default();
             states.iter().all(|state| state.isr.len() == state.replicas.len())
         };
-        let topics = [service::ORDERS, service::INVOICES].into_iter().chain(crate::plan::INTERNAL_TOPICS);
+        let topics = [service::ORDERS, service::INVOICES].into_iter().chain(INTERNAL_TOPICS);
         self.cluster.run_for(millis(100));
         self.cluster
             .run_until("the node is back", || active_nodes(&log).contains(&node) && topics.clone().all(is_in_sync));

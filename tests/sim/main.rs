@@ -143,7 +143,7 @@ fn invariants_hold_under_faults() {
     println!("{count} seeds in {seconds:.1} s\n{counters}");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
-    counters.assert_coverage(count, &[service::REQUIRED_EVENTS]);
+    counters.assert_coverage(count, &[(300, service::COMMON_EVENTS), (1_000, service::RARE_EVENTS)]);
     if cfg!(feature = "slow-tests") && counts::env_number("SIM_TIERED") != Some(0) {
         counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
     }

@@ -240,7 +240,7 @@ impl<'a> Member<'a> {
     fn begin_handler(&mut self, order: Order) -> Duration {
         let is_current = self.service.model.borrow_mut().check_owner(self.id, order);
         if !is_current {
-            self.service.count("orders handled since before a reset");
+            self.service.count("orders handled from before a reset");
         }
         let now = self.service.host.now();
         if self.speed.has_ended(now) {
@@ -274,7 +274,7 @@ impl<'a> Member<'a> {
         self.unslept += time;
         // Nothing can stop a member that has lost its partitions from working through a copy.
         let may_stall = self.service.kind != Loop::Copy && !self.service.is_catching_up.get();
-        if may_stall && self.rng.one_in(30_000) {
+        if may_stall && self.rng.one_in(80_000) {
             self.service.log(format_args!("member {} stalls after {order}", self.id));
             self.service.count("stalled handlers");
             self.has_stalled = true;

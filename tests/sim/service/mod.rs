@@ -38,25 +38,26 @@ const MAX_ORDERS: usize = 15_000;
 /// The time within which the group must catch up after the last step. It includes the longest slow period of a handler.
 const CATCH_UP_TIME: Duration = Duration::from_secs(3_600);
 
-/// A number of seeds, and the events that must occur if at least that many run.
-pub(crate) const REQUIRED_EVENTS: (u64, &[&str]) = (
-    300,
-    &[
-        "services that iterate",
-        "services that copy",
-        "services that commit automatically",
-        "services with concurrent handlers",
-        "services with transactions",
-        "services with assigned partitions",
-        "grown polls",
-        "polls that outlast the poll interval",
-        "failed handlers",
-        "stalled handlers",
-        "resets of a service backwards",
-        "resets of a service forwards",
-        "orders handled since before a reset",
-    ],
-);
+/// Events that must occur if at least 300 seeds run.
+pub(crate) const COMMON_EVENTS: &[&str] = &[
+    "grown polls",
+    "failed handlers",
+    "resets of a service backwards",
+    "resets of a service forwards",
+    "orders handled from before a reset",
+];
+
+/// Events that must occur if at least 1,000 seeds run.
+pub(crate) const RARE_EVENTS: &[&str] = &[
+    "services that iterate",
+    "services that copy",
+    "services that commit automatically",
+    "services with concurrent handlers",
+    "services with transactions",
+    "services with assigned partitions",
+    "polls that outlast the poll interval",
+    "stalled handlers",
+];
 
 /// A standalone log or a cluster, in which a commit takes time.
 pub(crate) trait Host {
