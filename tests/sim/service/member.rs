@@ -75,6 +75,7 @@ enum Change {
 }
 
 /// Passes the changes of an assignment to the member.
+#[derive(Clone)]
 struct Listener(mpsc::Sender<(Change, Vec<u32>)>);
 
 impl Listener {
@@ -114,7 +115,8 @@ pub(super) struct Member<'a> {
     unslept: Duration,
     /// How long to sleep after the next empty poll.
     idle_sleep: Duration,
-    changes: (mpsc::Sender<(Change, Vec<u32>)>, mpsc::Receiver<(Change, Vec<u32>)>),
+    listener: Listener,
+    heard_changes: mpsc::Receiver<(Change, Vec<u32>)>,
     /// Whether a handler of the current consumer has taken longer than a whole poll may.
     has_stalled: bool,
     /// The model's count of resets when the current consumer was opened.
@@ -123,6 +125,7 @@ pub(super) struct Member<'a> {
 
 impl<'a> Member<'a> {
     pub(super) fn new(service: &'a Service<'a>, id: MemberId, mut rng: Rng, stop_flag: Rc<Cell<bool>>) -> Self {
+        let (sender, heard_changes) = mpsc::channel();
         Self {
             service,
             id,
@@ -132,7 +135,8 @@ impl<'a> Member<'a> {
             rng,
             unslept: Duration::ZERO,
             idle_sleep: MIN_SLEEP,
-            changes: mpsc::channel(),
+            listener: Listener(sender),
+            heard_changes,
             has_stalled: false,
             earlier_resets: 0,
         }
@@ -167,7 +171,7 @@ impl<'a> Member<'a> {
             }
             return builder.assign(self.all_partitions().map(|partition| (ORDERS, partition))).open().unwrap();
         }
-        let mut builder = builder.subscribe([ORDERS]).rebalance_listener(Listener(self.changes.0.clone()));
+        let mut builder = builder.subscribe([ORDERS]).rebalance_listener(self.listener.clone());
         if matches!(self.service.kind, Loop::AutoCommit | Loop::Concurrent) {
             builder = builder.auto_commit(Duration::from_secs(1));
         }
@@ -180,7 +184,7 @@ impl<'a> Member<'a> {
 
     /// Tells the model what the listener has heard.
     fn apply_changes(&self) {
-        for (change, partitions) in self.changes.1.try_iter() {
+        for (change, partitions) in self.heard_changes.try_iter() {
             let id = self.id;
             self.service.log(format_args!("member {id}: {change:?} {partitions:?}"));
             let mut model = self.service.model.borrow_mut();
@@ -205,7 +209,7 @@ impl<'a> Member<'a> {
         self.service.log(format_args!("member {} fails to {call}: {error:?}", self.id));
         let was_reset = self.service.model.borrow().reset_count() > self.earlier_resets;
         assert!(
-            self.has_stalled || (was_reset && !is_expiry(&error)),
+            self.has_stalled || (was_reset && reports_reset(&error)),
             "unexpected error: member {} fails to {call}: {error}",
             self.id
         );
@@ -418,11 +422,9 @@ fn order_of(record: &ConsumerRecord) -> Order {
     order_in(record.partition(), record.key(), record.value())
 }
 
-/// Returns whether `error` means that the member or its transaction has run out of time.
-fn is_expiry(error: &Error) -> bool {
+fn reports_reset(error: &Error) -> bool {
     match error {
-        Error::TransactionAbortable { cause, .. } => is_expiry(cause),
-        Error::UnknownMemberId { .. } | Error::TransactionTimedOut { .. } | Error::TimedOut { .. } => true,
-        _ => false,
+        Error::TransactionAbortable { cause, .. } => reports_reset(cause),
+        error => matches!(error, Error::OffsetsReset { .. }),
     }
 }
