@@ -270,8 +270,8 @@ impl<'a> Member<'a> {
         Ok(())
     }
 
-    /// Handles an order on the loop's own thread. The order takes effect first, so a stall cannot delay its effect until
-    /// the partition has another owner.
+    /// Handles an order on the loop's own thread. The order takes effect first, so a stall cannot delay its effect
+    /// until the partition has another owner.
     async fn handle(&mut self, order: Order) -> Result<(), HandlerError> {
         let time = self.begin_handler(order);
         self.attempt(order)?;
