@@ -363,7 +363,9 @@ impl<A: Detail, B: Detail> Detail for (A, B) {
 impl<T: Detail> Detail for Vec<T> {
     fn put(&self, out: &mut Vec<u8>) {
         self.len().put(out);
-        self.iter().for_each(|element| element.put(out));
+        for element in self {
+            element.put(out);
+        }
     }
 
     fn take(input: &mut DetailReader<'_>) -> Option<Self> {

@@ -83,7 +83,7 @@ fn hung_handler_loses_its_partitions_within_an_hour() {
     send(&fixture, 0, &"-".repeat(40_000));
     let mut hung = member(&fixture);
     let largest = grow_polls(&fixture, &mut hung, 5_000).len();
-    work_for(&fixture, Duration::from_secs(300) * u32::try_from(largest / 500).unwrap() - 5 * SECOND);
+    work_for(&fixture, SECOND * u32::try_from(largest / 500 * 300 - 5).unwrap());
     assert!(hung.member_id().is_some(), "a poll of {largest} records had too little time");
     assert!(largest < 6_000, "{largest}");
     work_for(&fixture, 10 * SECOND);
