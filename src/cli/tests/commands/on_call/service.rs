@@ -191,7 +191,7 @@ impl Node {
             panic!("the loop of node {} has ended with {:?}", self.id, self.thread.join());
         }
         self.worker.is_running.store(false, Ordering::Relaxed);
-        let deadline = Instant::now() + 15 * SECOND;
+        let deadline = Instant::now() + 12 * SECOND;
         while !self.thread.is_finished() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(10));
         }
