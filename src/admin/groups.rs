@@ -10,8 +10,8 @@ use crate::error::{Error, Result};
 use crate::group::client::{PendingReply, RunningMembers};
 use crate::group::commit_slots::CommitSlot;
 use crate::group::state_machine::{
-    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, OffsetSource, PartitionSet,
-    ReconciliationPhase, Subscription,
+    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetAndMetadata, OffsetCommit,
+    OffsetSource, PartitionSet, ReconciliationPhase, Subscription,
 };
 use crate::node::Node;
 use crate::node::fetch::read_service::{OffsetSpec, PartitionQuery};
@@ -149,6 +149,9 @@ pub enum OffsetResetTarget {
     /// [`Latest`](Self::Latest) if every record is older.
     Time(Timestamp),
     /// The committed offset plus this amount, clamped between the log start offset and the last stable offset.
+    ///
+    /// A partition whose offset stays the same is not reset, so a shift of 0 moves only the offsets that are outside the
+    /// log. In any other partition of a running group, the reset also undoes the commits that are made during the call.
     Shift(i64),
     /// This offset, clamped between the log start offset and the last stable offset.
     Offset(Offset),
@@ -236,9 +239,13 @@ pub(crate) async fn committed_offset(
     Ok(offsets.pop().map(|(_, commit)| CommittedOffset::from_stored(commit.value, Some(topic_id))))
 }
 
-/// The offsets that a reset stores.
+/// The new offsets of the partitions that a reset selects.
 pub(crate) struct PlannedReset {
     pub(crate) offsets: Vec<(TopicPartition, Offset)>,
+    /// The offsets to store. These leave out the partitions that a shift does not move, in which a running group may
+    /// have committed since.
+    commits: Vec<(TopicPartition, OffsetAndMetadata)>,
+    /// The topic id of each commit.
     topic_ids: Vec<TopicId>,
     deadline: MonotonicTime,
 }
@@ -251,11 +258,7 @@ impl PlannedReset {
         group: &str,
         members: RunningMembers,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
-        let mut commits = Vec::with_capacity(self.offsets.len());
-        for (partition, offset) in &self.offsets {
-            commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
-        }
-        node.groups().reset_offsets(group, members, (commits, &self.topic_ids), self.deadline)?;
+        node.groups().reset_offsets(group, members, (self.commits, &self.topic_ids), self.deadline)?;
         Ok(self.offsets)
     }
 }
@@ -284,8 +287,8 @@ pub(crate) fn plan_reset(
     }
 
     let ranges = target.allowed_ranges(node, &selected, &topic_ids, deadline)?;
-    let mut new_offsets = Vec::new();
-    for (partition, (start, end)) in selected.into_iter().zip(ranges) {
+    let mut reset = PlannedReset { offsets: Vec::new(), commits: Vec::new(), topic_ids: Vec::new(), deadline };
+    for ((partition, topic_id), (start, end)) in selected.into_iter().zip(topic_ids).zip(ranges) {
         let wanted = match target {
             // For these targets, `allowed_ranges` has looked up the wanted offset, and returned it as `end`.
             OffsetResetTarget::Earliest | OffsetResetTarget::Latest | OffsetResetTarget::Time(_) => i128::from(end.0),
@@ -306,9 +309,14 @@ pub(crate) fn plan_reset(
                 "offset {wanted} is outside {partition}, so the reset of group {name:?} uses {offset}"
             );
         }
-        new_offsets.push((partition, offset));
+        let stays = matches!(target, OffsetResetTarget::Shift(_)) && current_offsets.get(&partition) == Some(&offset);
+        if !stays {
+            reset.commits.push((partition.clone(), CommittedOffset::from(offset).into()));
+            reset.topic_ids.push(topic_id);
+        }
+        reset.offsets.push((partition, offset));
     }
-    Ok(PlannedReset { offsets: new_offsets, topic_ids, deadline })
+    Ok(reset)
 }
 
 /// Returns the offset from `start` to `end` that is nearest to `wanted`. A shift can make `wanted` negative, or too

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::ManualClock;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::{Error, Log, Record, TopicConfig};
+use taffrail::{Error, Log, Offset, Record, TopicConfig};
 
 use super::executor::{IS_EXECUTOR, Task, block_on, on_executor, poll_once};
 use super::fixture::Fixture;
@@ -22,6 +23,7 @@ in_every_setup!(
     futures_do_not_block_while_the_disk_is_stalled,
     aborted_batches_never_join_the_next_transaction,
     transactions_copy_a_topic_exactly_once,
+    transaction_with_input_from_before_a_reset_aborts,
     closing_the_log_completes_every_future,
     send_follows_topic_changes,
     every_task_learns_of_its_own_failure,
@@ -229,6 +231,28 @@ fn transactions_copy_a_topic_exactly_once(fixture: &Fixture) {
         }
     });
     assert_eq!(fixture.values(&output), fixture.values(&input));
+}
+
+fn transaction_with_input_from_before_a_reset_aborts(fixture: &Fixture) {
+    let input = fixture.topic_with_records(2);
+    let output = fixture.create_topic(1);
+    let name = fixture.new_name();
+    let mut consumer =
+        block_on(fixture.log.consumer(&name).subscribe([&input]).max_poll_records(1).open_async()).unwrap();
+    let mut producer = block_on(fixture.log.transactional_producer(&name).open_async()).unwrap();
+    for is_reset in [true, false] {
+        let mut transaction = block_on(consumer.begin_transaction(&mut producer)).unwrap();
+        for record in block_on(transaction.poll()).unwrap() {
+            drop(block_on(transaction.send(&output, Record::from(&record))).unwrap());
+        }
+        if is_reset {
+            fixture.log.reset_running_group(&name, input.as_str(), OffsetResetTarget::Offset(Offset(1))).unwrap();
+            assert!(matches!(block_on(transaction.commit()), Err(Error::OffsetsReset { .. })));
+        } else {
+            block_on(transaction.commit()).unwrap();
+        }
+    }
+    assert_eq!(fixture.values(&output), fixture.values(&input)[1..]);
 }
 
 fn closing_the_log_completes_every_future(fixture: &Fixture) {

@@ -229,6 +229,7 @@ fn reset(arguments: &Arguments, group: &str, target: ResetTarget, out: Output) -
         offsets.push((name, offset));
     }
     replay::warn_about_repeated_output(group, &old_offsets, &offsets);
+    replay::warn_about_skipped_records(log, group, &committed, &offsets)?;
     if let ResetTarget::Position(Position::Time(time)) = target {
         replay::note_time_before_start(log, time, &offsets)?;
     }

@@ -1,4 +1,6 @@
-//! Tells the operator what a reset that moves a group back does, and what it cannot do.
+//! Tells the operator which records a reset repeats or skips, and which it cannot reach.
+
+use std::collections::BTreeMap;
 
 use taffrail::admin::GroupOffset;
 use taffrail::{Offset, Timestamp, TopicPartition};
@@ -19,6 +21,25 @@ pub(super) fn warn_about_repeated_output(group: &str, committed: &[GroupOffset],
              records again; a reset does not undo what the group has written"
         ));
     }
+}
+
+/// Warns if a reset to `planned` moves a group past records that it has not processed.
+pub(super) fn warn_about_skipped_records(
+    log: &mut dyn Backend,
+    group: &str,
+    committed: &BTreeMap<TopicPartition, Offset>,
+    planned: &[(TopicPartition, Offset)],
+) -> Result<()> {
+    for (partition, end) in planned {
+        let Some(current) = committed.get(partition).filter(|current| *current < end) else { continue };
+        let start = log.status(partition)?.log_start_offset.max(*current);
+        if start < *end {
+            note(format_args!(
+                "warning: group {group:?} has not read offsets {start}..{end} of {partition}, and the reset skips them"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Names the partitions in `planned` that start after `time`.

@@ -2,6 +2,7 @@
 //!
 //! A string such as `"--x-"` gives the keys of a partition's records. The handler fails on the key `x`.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use taffrail::clock::Clock as _;
@@ -15,6 +16,7 @@ use crate::support::scaled;
 local_and_remote!(
     loop_stops_exactly_at_each_failing_record,
     retries_back_off,
+    only_the_failing_record_becomes_a_dead_letter,
     stuck_record_does_not_delay_other_partitions,
     polls_return_to_their_size_after_an_outage_of_the_handler,
 );
@@ -116,6 +118,26 @@ fn retries_back_off(mode: Mode) {
         let names_the_record =
             |error: &Error| matches!(error, Error::UnfinishedRecord { offset, .. } if offset.0 == 11);
         assert!(errors.iter().any(names_the_record), "{errors:?}");
+    }
+}
+
+fn only_the_failing_record_becomes_a_dead_letter(mode: Mode) {
+    for (fixture, mut service) in Loop::both(mode, &[format!("{}x-x{}", "-".repeat(11), "-".repeat(100))]) {
+        let started_at = fixture.clock.monotonic();
+        let dead_letters = RefCell::new(Vec::new());
+        while committed(&fixture) != [114] {
+            assert!(fixture.clock.monotonic().since(started_at) < 60 * SECOND, "{dead_letters:?}");
+            service.turn(Duration::ZERO, |records| {
+                if records.time_since_first_failure() > Some(5 * SECOND) {
+                    dead_letters.borrow_mut().extend(records.iter().map(|record| record.offset().0));
+                    return false;
+                }
+                has_bad_record(records)
+            });
+            fixture.advance(SECOND / 10);
+        }
+        assert_eq!(dead_letters.into_inner(), [11, 13]);
+        assert!(fixture.clock.monotonic().since(started_at) > 5 * SECOND);
     }
 }
 

@@ -19,6 +19,7 @@ local_and_remote!(
     own_offsets_from_before_a_reset_are_rejected,
     transaction_with_input_from_before_a_reset_aborts,
     orders_that_arrive_after_a_reset_are_billed_once,
+    shift_of_zero_moves_only_the_offsets_outside_the_log,
     consumer_with_assigned_partitions_continues_at_the_new_offset,
     transaction_with_assigned_partitions_aborts,
     record_that_keeps_failing_is_skipped_at_once,
@@ -178,6 +179,22 @@ fn orders_that_arrive_after_a_reset_are_billed_once(mode: Mode) {
     }
     let mut reader = fixture.log.reader().topics(["output"]).open().unwrap();
     assert_eq!(fixture.drain_values(&mut reader), ["0", "1", "2", "3"]);
+}
+
+fn shift_of_zero_moves_only_the_offsets_outside_the_log(mode: Mode) {
+    let fixture = setup(mode.without_tier(), 2, "----");
+    fixture.log.reset_group_offsets("g", "t", OffsetResetTarget::Offset(Offset(1))).unwrap();
+    let mut consumer = member(&fixture);
+    consumer.pause("t").unwrap();
+    fixture.poll_for(&mut [&mut consumer], 2);
+    consumer.resume(("t", 0)).unwrap();
+    assert_eq!(read(&fixture, &mut consumer), [(0, 1), (0, 2), (0, 3)]);
+    for expected in [[4, 1], [4, 2]] {
+        fixture.log.reset_running_group("g", "t", OffsetResetTarget::Shift(0)).unwrap();
+        consumer.commit().unwrap();
+        assert_eq!(committed(&fixture), expected);
+        fixture.log.delete_records(("t", 1), Offset(2)).unwrap();
+    }
 }
 
 fn consumer_with_assigned_partitions_continues_at_the_new_offset(mode: Mode) {

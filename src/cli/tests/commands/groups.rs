@@ -95,6 +95,26 @@ fn replay_of_an_exactly_once_group_warns_about_its_output() {
 }
 
 #[test]
+fn reset_names_the_records_that_it_skips() {
+    let workspace = Workspace::with_orders(6);
+    let log = workspace.open();
+    log.reset_group_offsets("stuck", "orders", OffsetResetTarget::Offset(Offset(1))).unwrap();
+    log.delete_records(("orders", 0), Offset(2)).unwrap();
+    log.close().unwrap();
+
+    on_directory_and_server(&workspace, |log| {
+        let warnings = |target: &str| workspace.run(&format!("groups {log} stuck --reset {target}")).success().stderr;
+        for (target, skipped) in [("now", "2..6"), ("latest", "2..6"), ("3", "2..3"), ("+3", "2..4")] {
+            let expected = format!("has not read offsets {skipped} of orders-0, and the reset skips them");
+            assert!(warnings(target).contains(&expected), "{target} in {log}");
+        }
+        for target in ["+0", "earliest", "1h"] {
+            assert!(!warnings(target).contains("skips"), "{target} in {log}");
+        }
+    });
+}
+
+#[test]
 fn reset_to_a_time_before_the_start_of_the_log_says_so() {
     const HOUR_MS: i64 = 3_600_000;
     const FIRST: i64 = 1_700_000_000_000;
