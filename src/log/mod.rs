@@ -618,7 +618,7 @@ impl Log {
     /// This changes the mapping from keys to partitions. Existing records are not moved, so old and new records with
     /// the same key may be in different partitions, with no ordering between them.
     ///
-    /// A group that has offsets in all of the topic's partitions is at offset 0 in the new ones, even if it is stopped.
+    /// A group that reads the whole topic is at offset 0 in the new ones, even if it is stopped.
     ///
     /// # Errors
     ///
@@ -1156,8 +1156,8 @@ impl Log {
     /// Progress from before the reset cannot be committed. Such a commit fails with [`Error::OffsetsReset`], and such a
     /// transaction aborts. Automatic commits leave these partitions out.
     ///
-    /// A consumer with [manually assigned](crate::consumer::ConsumerBuilder::assign) partitions is not a member. It moves
-    /// to the new offsets when its next commit fails. [`Log::commit_offset`] knows nothing about its caller, and
+    /// A consumer with [manually assigned](crate::consumer::ConsumerBuilder::assign) partitions is not a member. It
+    /// moves to the new offsets when its next commit fails. [`Log::commit_offset`] knows nothing about its caller, and
     /// overwrites them, so stop such callers first.
     ///
     /// The [pending records](crate::consumer::PendingRecord) of these partitions are lost. As in any handover, a

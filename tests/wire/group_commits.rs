@@ -136,12 +136,26 @@ fn a_members_own_offsets_do_not_undo_a_reset() {
             member.heartbeat(&broker);
         }
         assert_eq!((member.fetch_offset(0), &member.owned), (target, &vec![0, 1]));
+        assert_eq!(member.commit(&[(0, stale)]), [UNKNOWN_MEMBER_ID]);
         if stale < target {
+            member.client = broker.connect();
             assert_eq!(member.commit(&[(0, stale)]), [UNKNOWN_MEMBER_ID]);
         }
         assert_eq!(member.commit(&[(0, target + 1)]), [0]);
         assert_eq!(member.commit(&[(0, 0)]), [0]);
     }
+}
+
+#[test]
+fn a_member_that_commits_only_its_own_partitions_can_replay_to_its_old_offset() {
+    let broker = setup();
+    let mut member = KafkaConsumer::join(&broker, "a");
+    assert_eq!(member.commit(&[(0, 8)]), [0]);
+    reset(&broker, 2);
+    assert_eq!(member.commit(&[(0, 8)]), [UNKNOWN_MEMBER_ID]);
+    member.reconcile(&broker);
+    assert_eq!(member.fetch_offset(0), 2);
+    assert_eq!(member.commit(&[(0, 8)]), [0]);
 }
 
 #[test]
@@ -156,4 +170,20 @@ fn a_consumer_with_assigned_partitions_must_read_a_reset_before_it_commits() {
     assert_eq!(consumer.commit(&[(0, 9)]), [UNKNOWN_MEMBER_ID]);
     assert_eq!(consumer.fetch_offset(0), 4);
     assert_eq!(consumer.commit(&[(0, 5)]), [0]);
+}
+
+/// librdkafka commits nothing in a partition from which it has read nothing.
+#[test]
+fn an_added_partition_has_lag_although_an_old_one_has_no_offset() {
+    for partition in 0..2 {
+        let broker = setup();
+        let mut member = KafkaConsumer::join(&broker, "a");
+        assert_eq!(member.commit(&[(partition, 10)]), [0]);
+        member.epoch = -1;
+        member.heartbeat(&broker);
+        broker.log.increase_partitions_to("t", 3).unwrap();
+        broker.log.producer().open().unwrap().send("t", Record::new("v").partition(2)).unwrap().wait().unwrap();
+        let lags = broker.log.lag("g").unwrap().partitions;
+        assert_eq!(lags.last().map(|lag| (lag.partition.partition, lag.records)), Some((2, 1)));
+    }
 }

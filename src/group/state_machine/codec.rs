@@ -90,6 +90,7 @@ record_structs! {
         initial_partitions: Option<u32> [tag 10002],
         follows_transaction: bool [tag 10003],
         last_reset: u64 [tag 10004],
+        is_reset: bool [tag 10005],
     }
 
     struct RenewalValue {
@@ -269,6 +270,7 @@ fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
         renewal: committed.usage.renewed_at.map(|renewed_at| RenewalValue { renewed_at }),
         grace: committed.usage.grace.map(|Grace { as_of, elapsed }| GraceValue { as_of, elapsed }),
         last_reset: committed.last_reset.0,
+        is_reset: committed.is_reset,
         initial_partitions: committed.initial_partitions,
         follows_transaction,
     };
@@ -288,6 +290,7 @@ fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
             grace: stored.grace.map(|GraceValue { as_of, elapsed }| Grace { as_of, elapsed }),
         },
         last_reset: ResetId(stored.last_reset),
+        is_reset: stored.is_reset,
         source: if stored.follows_transaction { OffsetSource::Transaction } else { OffsetSource::Commit },
         initial_partitions: stored.initial_partitions,
     })

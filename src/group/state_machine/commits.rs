@@ -73,7 +73,8 @@ impl GroupCoordinatorShard {
         let Some(entry) = self.group(group) else { return Ok(conflicts) };
         let current = member.and_then(|member| entry.consumer_group.member(&member.member_id)?.current.as_ref());
         for (name, offset) in offsets {
-            let has_missed_reset = offset.known_reset.is_some_and(|known| known < entry.offsets.last_reset(name));
+            let last_reset = entry.offsets.last_reset(name, self.current_topic_id(&name.topic));
+            let has_missed_reset = offset.known_reset.is_some_and(|known| known < last_reset);
             let awaits_release = match current {
                 Some(current) if !current.reset.is_empty() => {
                     let topic_id = known_topics(self, group)?.id(&name.topic);
@@ -89,6 +90,14 @@ impl GroupCoordinatorShard {
             conflicts.extend(entry.offsets.reset_while_pending(producer).cloned());
         }
         Ok(conflicts)
+    }
+
+    /// Returns the offset to which a partition was reset, if nothing has been committed there since.
+    #[cfg(feature = "wire")]
+    pub(crate) fn offset_of_reset(&self, group: &str, partition: &TopicPartition) -> Option<Offset> {
+        let committed = self.group(group)?.offsets.get(partition)?;
+        let is_current = committed.applies_to(self.current_topic_id(&partition.topic)?);
+        (committed.is_reset && is_current).then_some(committed.value.offset)
     }
 
     /// Returns an id that comes before those of all later resets.
@@ -327,7 +336,9 @@ fn commit_events(
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, known_reset: None, ..offset };
-        let previous_reset = state.group(group).map_or_default(|entry| entry.offsets.last_reset(&partition));
+        let current_id = state.current_topic_id(&partition.topic);
+        let previous_reset =
+            state.group(group).map_or_default(|entry| entry.offsets.last_reset(&partition, current_id));
         let last_reset = match origin {
             Origin::MemberProgress | Origin::Progress => previous_reset,
             Origin::Reset => previous_reset.max(state.reset_horizon()).next(),
@@ -344,6 +355,7 @@ fn commit_events(
         let committed = OffsetCommit {
             usage,
             last_reset,
+            is_reset: origin == Origin::Reset,
             source,
             initial_partitions,
             ..OffsetCommit::new(offset, now.wall, topic_id)
@@ -389,7 +401,7 @@ fn check_member_commit(
     check_member_epoch(group, state.group(group), identity, has_kept_partitions)
 }
 
-/// Checks that `identity` is that of a member at its current epoch, or at an earlier one if `accepts_earlier` allows it.
+/// Checks that `identity` is that of a member at its current epoch, or at an earlier one that `accepts_earlier` allows.
 fn check_member_epoch(
     group: &str,
     entry: Option<&GroupEntry>,

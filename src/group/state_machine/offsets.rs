@@ -76,8 +76,10 @@ pub(crate) struct OffsetCommit {
     pub(crate) usage: OffsetUsage,
     /// The latest reset of the partition, up to and including this commit.
     pub(crate) last_reset: ResetId,
+    /// Whether this commit is that reset.
+    pub(crate) is_reset: bool,
     pub(crate) source: OffsetSource,
-    /// The topic's partition count when the group began to read it. Only the offset of partition 0 has this field.
+    /// The topic's partition count when the group began to read it. Only the group's first offset in a topic needs it.
     /// [`AddedPartitions`](super::topics::AddedPartitions) explains its use.
     pub(crate) initial_partitions: Option<u32>,
 }
@@ -103,6 +105,7 @@ impl OffsetCommit {
             topic_id,
             usage: OffsetUsage::default(),
             last_reset: ResetId::default(),
+            is_reset: false,
             source: OffsetSource::default(),
             initial_partitions: None,
         }
@@ -208,14 +211,18 @@ impl OffsetStore {
         self.pending.contains_key(&producer)
     }
 
-    pub(super) fn last_reset(&self, partition: &TopicPartition) -> ResetId {
-        self.get(partition).map_or_default(|committed| committed.last_reset)
+    /// Ignores the resets of an earlier topic with the same name, if `topic_id` is known.
+    pub(super) fn last_reset(&self, partition: &TopicPartition, topic_id: Option<TopicId>) -> ResetId {
+        let committed = self.get(partition).filter(|committed| topic_id.is_none_or(|id| committed.applies_to(id)));
+        committed.map_or_default(|committed| committed.last_reset)
     }
 
     /// Returns the partitions that were reset after `producer` stored its pending offsets for them.
     pub(super) fn reset_while_pending(&self, producer: ProducerId) -> impl Iterator<Item = &TopicPartition> {
         let pending = self.pending.get(&producer).into_iter().flatten();
-        let outdated = pending.filter(|(partition, entry)| entry.committed.last_reset < self.last_reset(partition));
+        let outdated = pending.filter(|(partition, OffsetEntry { committed, .. })| {
+            committed.last_reset < self.last_reset(partition, committed.topic_id)
+        });
         outdated.map(|(partition, _)| partition)
     }
 

@@ -235,7 +235,8 @@ pub(crate) struct TransactionOffsets {
     pub(crate) offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
     /// The topic id of each entry in `offsets`.
     pub(crate) topic_ids: Vec<TopicId>,
-    /// Whether the transaction already has offsets. The coordinator must then check that none of them was reset, even if
+    /// Whether the transaction already has offsets. The coordinator must then check that none of them was reset, even
+    /// if
     /// `offsets` is empty.
     pub(crate) has_earlier_offsets: bool,
 }

@@ -5,11 +5,19 @@
 //! connection has first used the group, the client must read the new offset before it can commit that partition.
 //!
 //! Some applications commit the last offset that they have processed in each partition, again and again. That offset
-//! outlives the revocation of its partition, so the member epoch does not show that it is from before the reset.
+//! outlives the revocation of its partition, so the member epoch does not show that it is from before the reset. Two
+//! rules recognize it:
+//!
+//! - After a skip, it is below the new offset. The coordinator's stored offsets show that, also after a restart.
+//! - After a replay, it looks like progress. However, the member has also sent it between releasing the partition and
+//!   reading the new offset, when it cannot have made any. The connection rejects that offset until it gets another.
 
-use crate::group::state_machine::{CommittedOffsets, OffsetAndMetadata, ResetId};
+use crate::error::Result;
+use crate::group::state_machine::{
+    CommittedOffsets, GroupCoordinatorShard, MemberIdentity, OffsetAndMetadata, ResetId,
+};
 use crate::types::{Offset, TopicPartition};
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The resets that the client of one connection knows, in the group that the connection has used last.
 #[derive(Default)]
@@ -18,14 +26,9 @@ pub(in crate::wire) struct KnownResets {
     /// The resets up to this one happened before the connection first used the group.
     horizon: ResetId,
     /// The later resets whose offsets the client has read.
-    read: SortedMap<TopicPartition, ReadReset>,
-}
-
-struct ReadReset {
-    id: ResetId,
-    /// The offset that the client has read. A member's lower offset is from before the reset. Once the client has
-    /// committed the partition, this is zero, because it may then seek back as usual.
-    min_offset: Offset,
+    read: SortedMap<TopicPartition, ResetId>,
+    /// The offsets from before a reset that the member has sent after it had released their partitions.
+    stale: SortedMap<TopicPartition, Offset>,
 }
 
 impl KnownResets {
@@ -34,7 +37,7 @@ impl KnownResets {
         if self.group != group
             && let Some(horizon) = horizon()
         {
-            *self = Self { group: group.to_owned(), horizon, read: SortedMap::new() };
+            *self = Self { group: group.to_owned(), horizon, ..Self::default() };
         }
     }
 
@@ -44,33 +47,55 @@ impl KnownResets {
             return;
         }
         for (partition, commit) in offsets {
-            let known = self.read.get(partition).map_or(self.horizon, |reset| reset.id);
-            if commit.last_reset > known {
-                let reset = ReadReset { id: commit.last_reset, min_offset: commit.value.offset };
-                self.read.insert(partition.clone(), reset);
+            if commit.last_reset > self.latest(partition) {
+                self.read.insert(partition.clone(), commit.last_reset);
             }
         }
     }
 
-    /// Sets the reset that each of `offsets` is known to follow. Unlike a member, an administrator may commit any offset
-    /// once it has read the current one.
-    pub(in crate::wire) fn annotate(
+    /// Returns the partitions whose `offsets` are from before a reset. Also sets the reset that each offset is known to
+    /// follow, so that the commit fails if another reset overtakes it.
+    ///
+    /// Unlike a member, an administrator may commit any offset once it has read the current one.
+    pub(in crate::wire) fn find_outdated(
         &mut self,
+        shard: &GroupCoordinatorShard,
         group: &str,
-        is_member: bool,
+        member: Option<&MemberIdentity>,
         offsets: &mut [(TopicPartition, OffsetAndMetadata)],
-    ) {
+    ) -> Result<SortedSet<TopicPartition>> {
+        // As long as the offsets name no reset, only the partitions that the member must release are in conflict.
+        let unreleased = shard.reset_conflicts(group, member, None, offsets)?;
         if self.group != group {
-            return;
+            return Ok(unreleased);
         }
-        for (partition, commit) in offsets {
-            commit.known_reset = match self.read.get_mut(partition) {
-                Some(reset) if !is_member || commit.offset >= reset.min_offset => {
-                    reset.min_offset = Offset::ZERO;
-                    Some(reset.id)
-                }
-                _ => Some(self.horizon),
-            };
+        for (partition, commit) in offsets.iter_mut() {
+            commit.known_reset = Some(self.latest(partition));
         }
+        let mut outdated = shard.reset_conflicts(group, member, None, offsets)?;
+        if member.is_none() {
+            return Ok(outdated);
+        }
+        for (partition, OffsetAndMetadata { offset, .. }) in &*offsets {
+            if unreleased.contains(partition) {
+                continue;
+            }
+            let reset_offset = shard.offset_of_reset(group, partition);
+            let is_skipped = reset_offset.is_some_and(|start| *offset < start);
+            // Storing the reset's own offset again undoes nothing.
+            let is_stale = self.stale.get(partition) == Some(offset) && reset_offset != Some(*offset);
+            if outdated.contains(partition) {
+                self.stale.insert(partition.clone(), *offset);
+            } else if is_skipped || is_stale {
+                outdated.insert(partition.clone());
+            } else {
+                self.stale.remove(partition);
+            }
+        }
+        Ok(outdated)
+    }
+
+    fn latest(&self, partition: &TopicPartition) -> ResetId {
+        self.read.get(partition).copied().unwrap_or(self.horizon)
     }
 }

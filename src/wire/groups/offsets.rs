@@ -92,9 +92,9 @@ impl Commit {
         let coordinator = context.node().groups().local_coordinator().for_clients();
         let mut known_resets = context.session.known_resets.lock();
         known_resets.use_group(group, || coordinator.reset_horizon(group));
-        known_resets.annotate(group, member.is_some(), &mut self.offsets);
+        let conflicts =
+            coordinator.inspect(group, |shard| known_resets.find_outdated(shard, group, member, &mut self.offsets));
         drop(known_resets);
-        let conflicts = coordinator.inspect(group, |shard| shard.reset_conflicts(group, member, None, &self.offsets));
         // If this check fails, so does the same check in the commit, which reports the error.
         let Some(conflicts) = conflicts.ok().filter(|conflicts| !conflicts.is_empty()) else { return };
         let entries = std::mem::take(&mut self.offsets).into_iter().zip(std::mem::take(&mut self.topic_ids));

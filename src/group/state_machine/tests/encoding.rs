@@ -262,6 +262,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
             expire_timestamp: expires.map(Timestamp),
             usage: offsets::OffsetUsage::default(),
             last_reset: ResetId::default(),
+            is_reset: false,
             source: offsets::OffsetSource::Commit,
             initial_partitions: None,
         },

@@ -105,6 +105,7 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
         expire_timestamp: (expires >= 0).then_some(Timestamp(expires)),
         usage: offsets::OffsetUsage::default(),
         last_reset: ResetId::default(),
+        is_reset: false,
         source: offsets::OffsetSource::Commit,
         initial_partitions: None,
     }

@@ -4,8 +4,12 @@
 //! stopped, nobody does so. The group would then have no lag there, and would not notice if records were deleted.
 //!
 //! The coordinator therefore derives these offsets whenever they are fetched. A group's offset for partition 0 stores
-//! how many partitions the topic had when the group began to read it. If the group has offsets for all of those, it
-//! reads the whole topic, and is at offset 0 in each later partition until it commits there.
+//! how many partitions the topic had when the group began to read it. If the group has had members, or has offsets for
+//! all of those partitions, it reads the whole topic. It is then at offset 0 in each later partition until it commits
+//! there.
+//!
+//! Some of Kafka's clients commit nothing in an empty partition. If partition 0 has no offset, the group's first offset
+//! in the topic takes its place.
 //!
 //! Suppose that a topic grows from 2 partitions to 3:
 //!
@@ -33,9 +37,8 @@ impl<'a> AddedPartitions<'a> {
     /// Returns the offset of each added partition in which the group has not committed.
     pub(in crate::group::state_machine) fn starts(&self) -> SortedMap<TopicPartition, OffsetCommit> {
         let mut starts = SortedMap::new();
-        for (first, commit) in self.offsets.into_iter().flat_map(OffsetStore::iter) {
-            let Some(topic) = self.topic_starting_at(first) else { continue };
-            let Some(initial_count) = self.count_before_growth(first, topic) else { continue };
+        for (first, commit, topic) in self.first_offsets() {
+            let Some(initial_count) = self.count_before_growth(first, commit, topic) else { continue };
             for index in initial_count..topic.partitions {
                 let partition = TopicPartition::from((&first.topic, index));
                 if self.committed(&partition, topic).is_none() {
@@ -48,14 +51,22 @@ impl<'a> AddedPartitions<'a> {
 
     /// Returns the value of [`OffsetCommit::initial_partitions`] for a commit in `partition`.
     pub(in crate::group::state_machine) fn initial_partitions(&self, partition: &TopicPartition) -> Option<u32> {
-        let topic = self.topic_starting_at(partition)?;
-        let Some(previous) = self.committed(partition, topic) else { return Some(topic.partitions) };
-        match previous.initial_partitions {
-            Some(count) => Some(count),
-            // Kafka or an earlier release has stored the offset. Members read whole topics, so if they lack only the
+        let topic = self.topics.0.get(&partition.topic)?;
+        if partition.partition > 0 {
+            return self.committed(partition, topic)?.initial_partitions;
+        }
+        let first = (0..topic.partitions).find_map(|index| self.committed(&(&partition.topic, index).into(), topic));
+        Some(first.map_or(topic.partitions, |first| self.initial_count(first, topic)))
+    }
+
+    /// Returns the initial partition count of `topic`, given the group's first offset in it.
+    fn initial_count(&self, first: &OffsetCommit, topic: &AssignableTopic) -> u32 {
+        match first.initial_partitions {
+            Some(count) => count,
+            // Kafka or an earlier release has stored the offset, or it is not that of partition 0. If members lack the
             // partitions of the latest growth, they have not run since.
-            None if self.has_had_members => Some(topic.grown_from.unwrap_or(topic.partitions)),
-            None => Some(topic.partitions),
+            None if self.has_had_members => topic.grown_from.unwrap_or(topic.partitions),
+            None => topic.partitions,
         }
     }
 
@@ -66,9 +77,8 @@ impl<'a> AddedPartitions<'a> {
         deleted: &[TopicPartition],
     ) -> SortedMap<TopicPartition, OffsetCommit> {
         let mut rewrites = SortedMap::new();
-        for (first, commit) in self.offsets.into_iter().flat_map(OffsetStore::iter) {
-            let Some(topic) = self.topic_starting_at(first) else { continue };
-            let Some(initial_count) = self.count_before_growth(first, topic) else { continue };
+        for (first, commit, topic) in self.first_offsets() {
+            let Some(initial_count) = self.count_before_growth(first, commit, topic) else { continue };
             let added = initial_count..topic.partitions;
             let is_added = |other: &TopicPartition| other.topic == first.topic && added.contains(&other.partition);
             if deleted.iter().any(is_added) && !deleted.contains(first) {
@@ -82,15 +92,29 @@ impl<'a> AddedPartitions<'a> {
     }
 
     /// Returns the initial partition count of `topic`, if it has grown since and the group reads all of it.
-    fn count_before_growth(&self, first: &TopicPartition, topic: &AssignableTopic) -> Option<u32> {
-        let count = self.initial_partitions(first).filter(|count| *count < topic.partitions)?;
-        let reads_whole_topic = (0..count).all(|index| self.committed(&(&first.topic, index).into(), topic).is_some());
-        reads_whole_topic.then_some(count)
+    fn count_before_growth(
+        &self,
+        first: &TopicPartition,
+        commit: &OffsetCommit,
+        topic: &AssignableTopic,
+    ) -> Option<u32> {
+        let count = self.initial_count(commit, topic);
+        let has_all_offsets = || (0..count).all(|index| self.committed(&(&first.topic, index).into(), topic).is_some());
+        (count < topic.partitions && (self.has_had_members || has_all_offsets())).then_some(count)
     }
 
-    /// Returns the topic of `partition`, if that is partition 0 of an existing topic.
-    fn topic_starting_at(&self, partition: &TopicPartition) -> Option<&'a AssignableTopic> {
-        if partition.partition == 0 { self.topics.0.get(&partition.topic) } else { None }
+    /// Returns the group's first offset in each existing topic.
+    fn first_offsets(&self) -> impl Iterator<Item = (&'a TopicPartition, &'a OffsetCommit, &'a AssignableTopic)> {
+        let topics = self.topics;
+        let mut previous_topic = None;
+        self.offsets.into_iter().flat_map(OffsetStore::iter).filter_map(move |(partition, commit)| {
+            if previous_topic == Some(&partition.topic) {
+                return None;
+            }
+            let topic = topics.0.get(&partition.topic).filter(|topic| commit.applies_to(topic.id))?;
+            previous_topic = Some(&partition.topic);
+            Some((partition, commit, topic))
+        })
     }
 
     /// Ignores an offset that was committed for an earlier topic with the same name.
@@ -99,7 +123,7 @@ impl<'a> AddedPartitions<'a> {
     }
 }
 
-/// Returns the offset of an added partition, given the offset of its topic's partition 0.
+/// Returns the offset of an added partition, given the group's first offset in its topic.
 fn start_beside(first: &OffsetCommit) -> OffsetCommit {
     let value = OffsetAndMetadata::from_kafka(0, None, String::new());
     OffsetCommit {
