@@ -150,8 +150,9 @@ pub enum OffsetResetTarget {
     Time(Timestamp),
     /// The committed offset plus this amount, clamped between the log start offset and the last stable offset.
     ///
-    /// A partition whose offset stays the same is not reset, so a shift of 0 moves only the offsets that are outside the
-    /// log. In any other partition of a running group, the reset also undoes the commits that are made during the call.
+    /// A partition whose offset stays the same is not reset, so a shift of 0 moves only the offsets that are outside
+    /// the log. In any other partition of a running group, the reset also undoes the commits that are made during the
+    /// call.
     Shift(i64),
     /// This offset, clamped between the log start offset and the last stable offset.
     Offset(Offset),

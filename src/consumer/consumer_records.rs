@@ -26,10 +26,11 @@ use crate::types::Offset;
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
 ///
-/// If a group's member may have lost its partitions while it is still processing these records, iteration **ends early**.
-/// That happens if the member exceeds [`max_poll_interval`](super::ConsumerBuilder::max_poll_interval), or is cut off
-/// from its group for a session timeout. No commit covers the other records, and the partitions' owner receives them
-/// later. Once the member has polled again, committed or closed in time, the records can be read without this limit.
+/// If a group's member may have lost its partitions while it is still processing these records, iteration **ends
+/// early**. That happens if the member exceeds [`max_poll_interval`](super::ConsumerBuilder::max_poll_interval), or is
+/// cut off from its group for a session timeout. No commit covers the other records, and the partitions' owner receives
+/// them later. Once the member has polled again, committed or closed in time, the records can be read without this
+/// limit.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -436,8 +437,8 @@ impl Iterator for PositionedRecords {
     }
 }
 
-/// Returns `true` if an iterator may return the record at `offset`. An iterator also asks for the records after one that
-/// is withheld, so that the lease learns where each partition must continue.
+/// Returns `true` if an iterator may return the record at `offset`. An iterator also asks for the records after one
+/// that is withheld, so that the lease learns where each partition must continue.
 #[inline]
 fn admit(lease: Option<&PollLease>, topic: &str, partition: u32, offset: Offset) -> bool {
     lease.is_none_or(|lease| lease.admit(topic, partition, offset))

@@ -97,6 +97,10 @@ impl ConsumerCore {
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.
     pub(super) fn seek_to_committed(&mut self, selector: PartitionSelector<'_>) -> Result<()> {
+        if self.processing.has_unconfirmed_records() {
+            // Otherwise, each retry would also repeat the polls that have succeeded since the last automatic commit.
+            self.commits.auto_commit_now(&mut self.fetcher, &self.session);
+        }
         // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
         self.processing.record_failure(&self.fetcher, selector);
@@ -114,6 +118,15 @@ impl ConsumerCore {
         match self.initialize_positions(Wait::Never) {
             Err(error) if matches!(error.last_attempt(), Error::Other(OtherError::CoordinatorLoading { .. })) => Ok(()),
             result => outage::wait_out(self.fetcher.node().env(), result),
+        }
+    }
+
+    /// Takes the result of a lookup that has finished since the last poll. A consumer that is not a member learns the
+    /// latest reset from it, without which its commit could not notice a later one.
+    pub(super) fn collect_offset_lookup(&mut self) {
+        if self.session.is_manual() && self.initializer.is_awaiting_reply() {
+            // After an error, the next poll repeats the lookup, and reports its error.
+            let _ = self.initialize_positions(Wait::Never);
         }
     }
 
@@ -145,6 +158,7 @@ impl ConsumerCore {
 
     pub(super) fn commit(&mut self) -> Result<()> {
         let started_at = self.now();
+        self.collect_offset_lookup();
         self.commits.commit(&mut self.fetcher, &self.session)?;
         self.poll_size.record_commit(self.fetcher.now().since(started_at));
         Ok(())
@@ -152,12 +166,16 @@ impl ConsumerCore {
 
     pub(super) fn commit_offsets(&mut self, offsets: ExplicitOffsets) -> Result<()> {
         let started_at = self.now();
+        self.collect_offset_lookup();
+        let committed = offsets.iter().map(|(partition, committed)| (partition.clone(), committed.offset)).collect();
         self.commits.commit_offsets(&mut self.fetcher, &self.session, offsets)?;
+        self.processing.record_commit(committed);
         self.poll_size.record_commit(self.fetcher.now().since(started_at));
         Ok(())
     }
 
     pub(super) fn commit_for_close(&mut self) -> Result<()> {
+        self.collect_offset_lookup();
         self.commits.commit_for_close(&mut self.fetcher, &self.session)
     }
 
@@ -198,6 +216,7 @@ impl ConsumerCore {
         if self.processing.has_withheld_records() {
             return Err(self.session.not_a_member_error());
         }
+        self.collect_offset_lookup();
         Ok(self.commits.transaction_offsets(&mut self.fetcher, &self.session))
     }
 

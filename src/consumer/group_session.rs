@@ -262,7 +262,8 @@ impl GroupSession {
     }
 
     /// Assigns `partitions` and retries the unresolved partitions. A partition is left unresolved if it is not in this
-    /// node's topic metadata, or if the consumer has yet to revoke the same partition of a deleted topic with that name.
+    /// node's topic metadata, or if the consumer has yet to revoke the same partition of a deleted topic with that
+    /// name.
     ///
     /// Returns the newly assigned partitions in sorted order. Their positions are not initialized yet.
     pub(super) fn assign(&mut self, fetcher: &mut Fetcher, partitions: &PartitionSet) -> Vec<TopicPartition> {

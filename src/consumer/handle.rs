@@ -235,6 +235,8 @@ impl Consumer {
     /// This does not finish while other members still hold partitions that the group means to give to this consumer. A
     /// partition that arrives after the first call is read up to the end that it has on arrival.
     ///
+    /// The records are also empty if the timeout expires during the backoff after a [failure](Self::seek_to_committed).
+    ///
     /// # Errors
     ///
     /// Returns any error of [`Reader::poll_to_end`](crate::Reader::poll_to_end) or [`Consumer::poll`].
@@ -286,6 +288,7 @@ impl Consumer {
             core.initializer.schedule_now();
         }
         self.rebalancer.rebalance(core)?;
+        core.collect_offset_lookup();
         core.commits.maybe_auto_commit(&mut core.fetcher, &core.session)?;
         core.maybe_initialize_positions()?;
         core.initializer.start_commits.poll(&mut core.fetcher, core.session.group());
@@ -367,6 +370,10 @@ impl Pollable for Consumer {
             self.core.check_heartbeats()?;
         }
         Ok(outcome)
+    }
+
+    fn is_backing_off(&self) -> bool {
+        self.core.processing.is_backing_off(self.core.now())
     }
 
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
@@ -517,6 +524,7 @@ impl Consumer {
     pub fn commit_with_callback(&mut self, callback: impl FnOnce(Result<()>) + Send + 'static) {
         let core = &mut *self.core;
         core.confirm_previous_poll();
+        core.collect_offset_lookup();
         core.commits.commit_with_callback(&mut core.fetcher, &core.session, Box::new(callback));
     }
 
@@ -556,7 +564,8 @@ impl Consumer {
     /// - [`Error::OffsetMetadataTooLarge`] if the metadata exceeds the size limit.
     /// - [`Error::InvalidRecord`] if an offset is 2^63 or greater.
     /// - [`Error::OffsetsReset`] if the group was reset in a partition, and the first commit since then has an offset
-    ///   that is not between the new offset and the fetch position. Nothing is committed.
+    ///   that is not between the new offset and the fetch position. Nothing is committed. If you keep a map of offsets,
+    ///   remove the partitions that the error names.
     /// - [`Error::UnfinishedRecord`] if an offset is past a [`PendingRecord`] that is not done.
     /// - Any error of [`Consumer::commit`].
     #[doc(alias = "commitSync")]
@@ -697,7 +706,8 @@ impl Consumer {
     ///
     /// Use this to read records again after a handler has failed. If the same records keep failing, the consumer backs
     /// off and narrows them down, as it does for a [transaction](super::ConsumerTransaction#failures). A loop that
-    /// commits after each poll then stops exactly at the failing record.
+    /// commits after each poll then stops exactly at the failing record. So does a loop with automatic commits, because
+    /// this call first commits its earlier polls.
     ///
     /// A partition with a pending transactional offset commit is not read until that transaction ends.
     ///

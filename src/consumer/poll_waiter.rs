@@ -42,6 +42,11 @@ pub(super) trait Pollable {
     fn next_wakeup(&self, deadline: MonotonicTime) -> MonotonicTime {
         deadline
     }
+
+    /// Returns `true` if the client holds back records because their handler has failed.
+    fn is_backing_off(&self) -> bool {
+        false
+    }
 }
 
 impl Pollable for Fetcher {
@@ -92,15 +97,17 @@ pub(super) fn try_poll<C: Pollable>(client: &mut C) -> Result<C::Records> {
 
 /// Like [`poll`], but fails if `timeout` expires. The result is that of [`Reader::poll_to`](super::Reader::poll_to):
 /// `None` once the end of `bound` is reached, and empty records if the waker has interrupted the wait.
+/// The records are also empty if a backoff has used up the time, because that is no sign of an outage.
 pub(super) fn poll_to(
     client: &mut impl Pollable<Records = ConsumerRecords>,
     bound: &FetchBound,
     timeout: Duration,
 ) -> Result<Option<ConsumerRecords>> {
     let deadline = client.fetcher().now().after(timeout);
+    let may_time_out = !client.is_backing_off();
     match poll_paced(client, Some(bound), deadline)? {
         PollOutcome::Records(records) => Ok(Some(records)),
-        PollOutcome::NoRecordsYet if client.fetcher().now() >= deadline => Err(Error::timed_out()),
+        PollOutcome::NoRecordsYet if may_time_out && client.fetcher().now() >= deadline => Err(Error::timed_out()),
         PollOutcome::NoRecordsYet => Ok(Some(ConsumerRecords::default())),
         PollOutcome::BoundReached => {
             client.fetcher().clear_end_offsets();

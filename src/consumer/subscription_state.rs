@@ -587,7 +587,6 @@ impl TopicPartitionState {
         self.end_offset = EndOffset::Unknown;
         self.prefetch = Prefetch::default();
         self.committed = None;
-        self.known_reset = None;
     }
 }
 

@@ -99,9 +99,9 @@ impl Consumer {
 ///
 /// After a transaction has failed, the next one receives the same input at once. If that fails too, the consumer waits
 /// for a [backoff](super::ConsumerBuilder::retry_backoff), and returns the input in smaller polls. Each further failure
-/// doubles the backoff and makes the polls smaller, down to one record. A loop that commits after each poll thus commits
-/// the records before a failing one, and the group's offset then names that record. Its partition stops, and the other
-/// partitions continue. Polls do not return records during their backoff, whatever their timeout is.
+/// doubles the backoff and makes the polls smaller, down to one record. A loop that commits after each poll thus
+/// commits the records before a failing one, and the group's offset then names that record. Its partition stops, and
+/// the other partitions continue. Polls do not return records during their backoff, whatever their timeout is.
 ///
 /// After ten failures, the consumer reports the record as an [`Error::UnfinishedRecord`] in
 /// [`Log::background_errors`](crate::Log::background_errors). To give up on it, check

@@ -1,4 +1,4 @@
-//! Resets a running group while its coordinator fails.
+//! Resets a running group whose coordinator is on another node, or fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::MonotonicTime;
-use taffrail::{Offset, Record, TopicConfig};
+use taffrail::{Error, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
 
@@ -49,7 +49,7 @@ fn reset_during_failure(victim: u32, delay: Duration) -> (bool, Vec<u64>) {
         now.after(SECOND / 10)
     });
     let result = cluster.log(OPERATOR).reset_running_group("g", "t", OffsetResetTarget::Offset(Offset(2)));
-    assert!(result.as_ref().err().is_none_or(taffrail::Error::is_timeout), "{result:?}");
+    assert!(result.as_ref().err().is_none_or(Error::is_timeout), "{result:?}");
     cluster.run_for(10 * SECOND);
     (result.is_ok(), replayed.lock().clone())
 }
@@ -66,4 +66,23 @@ fn reset_whose_response_is_lost_is_not_applied_twice() {
         }
     }
     assert!(unconfirmed > 0, "no response was lost");
+}
+
+/// The first poll returns the records of a local replica before the coordinator has answered.
+#[test]
+fn reset_holds_against_a_consumer_that_has_sought() {
+    for node in 1..=3 {
+        let cluster = TestCluster::new(3);
+        cluster.create_topic("t", TopicConfig::new().replication_factor(3));
+        let log = cluster.log(node);
+        log.producer().open().unwrap().send("t", Record::new("v")).unwrap().wait().unwrap();
+        log.commit_offset("g", ("t", 0), Offset(0)).unwrap();
+        cluster.run_for(SECOND);
+        let mut consumer = log.consumer("g").assign([("t", 0)]).open().unwrap();
+        consumer.seek(("t", 0), Offset(0)).unwrap();
+        assert_eq!(consumer.poll(10 * SECOND).unwrap().len(), 1);
+        cluster.run_for(SECOND);
+        log.reset_group_offsets("g", "t", OffsetResetTarget::Earliest).unwrap();
+        assert!(matches!(consumer.commit(), Err(Error::OffsetsReset { .. })), "node {node}");
+    }
 }

@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_core::Stream;
+use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::{ListenerResult, PendingRecord, RebalanceContext, RebalanceListener};
 use taffrail::{Error, Offset, Record, TopicPartition};
 
@@ -29,6 +30,7 @@ in_every_setup!(
     pending_record_that_no_future_has_returned_holds_up_no_stop,
     poll_to_end_finishes_at_the_ends_of_the_start,
     slow_receiver_commits_before_its_fetch_is_used_up,
+    receiver_continues_at_a_reset_that_has_failed_its_commit,
 );
 
 fn next<S: Stream + Send + Unpin>(stream: &mut S) -> impl Future<Output = Option<S::Item>> + Send {
@@ -335,4 +337,14 @@ fn poll_to_end_advances_although_each_future_is_polled_only_once(fixture: &Fixtu
         None => false,
     });
     assert_eq!(count, 5);
+}
+
+fn receiver_continues_at_a_reset_that_has_failed_its_commit(fixture: &Fixture) {
+    let topic = fixture.topic_with_records(6);
+    let group = fixture.new_name();
+    let mut consumer = block_on(fixture.log.consumer(&group).subscribe([&topic]).open_async()).unwrap();
+    assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(0));
+    fixture.log.reset_running_group(&group, topic.as_str(), OffsetResetTarget::Offset(Offset(4))).unwrap();
+    assert!(matches!(block_on(consumer.commit()), Err(Error::OffsetsReset { .. })));
+    assert_eq!(block_on(consumer.recv()).unwrap().offset(), Offset(4));
 }

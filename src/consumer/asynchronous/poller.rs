@@ -435,7 +435,12 @@ impl AsyncPoller<Consumer> {
         // future is dropped, the application can receive another record before then. So count the received records as
         // processed now, and let the thread only commit.
         unread.confirm_received();
-        self.thread.call(|consumer| consumer.core.commit()).await
+        let result = self.thread.call(|consumer| consumer.core.commit()).await;
+        if matches!(result, Err(Error::OffsetsReset { .. })) {
+            // Some unread records are from before the reset. The other partitions fetch theirs again.
+            self.discard_result();
+        }
+        result
     }
 }
 

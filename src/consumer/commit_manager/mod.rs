@@ -213,6 +213,13 @@ impl CommitManager {
         self.take_auto_commit_error()
     }
 
+    /// Starts a commit if auto-commit is enabled, without waiting for its interval.
+    pub(super) fn auto_commit_now(&mut self, fetcher: &mut Fetcher, session: &GroupSession) {
+        if self.is_auto_commit_enabled() {
+            self.begin_auto_commit(fetcher, session);
+        }
+    }
+
     /// Returns the error of an automatic commit that failed in the background, and clears it.
     fn take_auto_commit_error(&mut self) -> Result<()> {
         match self.auto_commit_error.take() {

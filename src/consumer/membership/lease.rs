@@ -68,6 +68,8 @@ pub(in crate::consumer) struct PollLease {
 struct State {
     /// Whether the application has processed the records in time. It may then read them for as long as it likes.
     is_released: bool,
+    /// The offsets that the application has committed itself. No other member receives the records before them.
+    committed: SortedMap<TopicPartition, Offset>,
     first_withheld: SortedMap<TopicPartition, Offset>,
 }
 
@@ -91,8 +93,12 @@ impl PollLease {
         if state.is_released {
             return true;
         }
+        let partition = TopicPartition::from((topic, partition));
+        if state.committed.get(&partition).is_some_and(|committed| offset < *committed) {
+            return true;
+        }
         self.has_ended.store(true, Ordering::Relaxed);
-        let first = state.first_withheld.entry((topic, partition).into()).or_insert(offset);
+        let first = state.first_withheld.entry(partition).or_insert(offset);
         *first = offset.min(*first);
         false
     }
@@ -108,6 +114,11 @@ impl PollLease {
             return None;
         }
         self.state.lock().first_withheld.get(&TopicPartition::from((topic, partition))).copied()
+    }
+
+    /// Records that the application has committed `offsets`, so that the records before them are never withheld.
+    pub(in crate::consumer) fn record_commit(&self, offsets: Vec<(TopicPartition, Offset)>) {
+        self.state.lock().committed.extend(offsets);
     }
 
     /// Records that the application has finished with the records.

@@ -88,6 +88,10 @@ impl PositionInitializer {
         }
     }
 
+    pub(super) const fn is_awaiting_reply(&self) -> bool {
+        matches!(self.progress, Progress::AwaitingReply(_))
+    }
+
     pub(super) fn schedule_now(&mut self) {
         // Discard any lookup in flight. It predates the assignment or seek, so it may miss later commits.
         self.progress = Progress::NextAttemptAt(MonotonicTime::default());

@@ -5,8 +5,8 @@
 //! - The dispatcher has a *queue* for each partition, with the *unfinished* records for concurrent handlers: those that
 //!   are not marked as done. Such a record is *pending* while a handler has it.
 //!
-//! The manager also repeats the polls that have failed, fills the queues, reports records that stay unfinished, and runs
-//! the *handover*, in which revoked partitions wait for their handlers.
+//! The manager also repeats the polls that have failed, fills the queues, reports records that stay unfinished, and
+//! runs the *handover*, in which revoked partitions wait for their handlers.
 
 mod handover;
 mod retries;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use self::handover::Handover;
 pub(super) use self::handover::{AwaitedRecord, Drained};
-use self::retries::{PolledOffsets, Retries};
+use self::retries::{FailedOffsets, PolledOffsets, Retries};
 use super::consumer_record::ConsumerRecord;
 use super::consumer_records::{ConsumerRecords, PartitionRecords};
 use super::fetcher::{FetchBound, FetchOutcome, Fetcher, Handling, Selection};
@@ -27,7 +27,7 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::group::state_machine::{PartitionSet, PendingRevocation};
 use crate::runtime::background_errors::{ERROR_LIFETIME, report_error};
-use crate::types::TopicPartition;
+use crate::types::{Offset, TopicPartition};
 use crate::util::sync::listener_waker;
 
 /// The longest time between two searches for records that stay unfinished. A background error expires unless it is
@@ -96,13 +96,14 @@ impl ProcessingManager {
         }
         self.retries.remove_finished(fetcher.assignment());
         let now = fetcher.now();
+        self.retries.start_pause(now);
         self.next_retry = self.retries.next_due(now);
         for failed in self.retries.due(now) {
             let selection = Selection::Retry { partitions: failed.partitions(), max_records: failed.max_records };
             match fetcher.fetch_selected(selection, bound)? {
                 FetchOutcome::Idle => {}
                 FetchOutcome::Records(mut records) => {
-                    records.time_since_first_failure = failed.time_since_first_failure(now);
+                    records.time_since_first_failure = failed.time_since_first_failure(&records, now);
                     return Ok(FetchOutcome::Records(records));
                 }
                 outcome => return Ok(outcome),
@@ -117,6 +118,22 @@ impl ProcessingManager {
         if let Some(membership) = fetcher.membership() {
             records.limit_to(self.lease.get_or_insert_with(|| membership.poll_lease()));
         }
+    }
+
+    pub(super) const fn has_unconfirmed_records(&self) -> bool {
+        self.unconfirmed_count > 0
+    }
+
+    /// Records that the application has committed `offsets` of its own.
+    pub(super) fn record_commit(&self, offsets: Vec<(TopicPartition, Offset)>) {
+        if let Some(lease) = &self.lease {
+            lease.record_commit(offsets);
+        }
+    }
+
+    /// Returns `true` if a poll would have to wait before it repeats some failed records.
+    pub(super) fn is_backing_off(&self, now: MonotonicTime) -> bool {
+        self.retries.is_backing_off(now)
     }
 
     /// Returns `true` if the end of the member's lease has kept the application from some unconfirmed records.
@@ -144,15 +161,16 @@ impl ProcessingManager {
         }
     }
 
-    /// Records that the application has failed to process the unconfirmed records of the selected partitions. The caller
-    /// must move their positions back.
+    /// Records that the application has failed to process the unconfirmed records of the selected partitions. The
+    /// caller must move their positions back.
     pub(super) fn record_failure(&mut self, fetcher: &Fetcher, selector: PartitionSelector<'_>) {
         let assignment = fetcher.assignment();
         let mut offsets = PolledOffsets::new();
         for index in assignment.select(selector) {
             let state = &assignment.states()[index];
-            if let Some(unconfirmed) = state.processing.as_ref().and_then(ProcessingTracker::unconfirmed_offsets) {
-                offsets.insert(state.partition_id(), unconfirmed);
+            if let Some(failed) = state.processing.as_ref().and_then(ProcessingTracker::unconfirmed_offsets) {
+                let restart = state.committed.map_or(failed.start, |committed| committed.offset.min(failed.start));
+                offsets.insert(state.partition_id(), FailedOffsets { restart, failed });
             }
         }
         if offsets.is_empty() {

@@ -20,6 +20,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::consumer::consumer_records::ConsumerRecords;
 use crate::consumer::processing::RetryBackoff;
 use crate::consumer::subscription_state::SubscriptionState;
 use crate::group::state_machine::PartitionSet;
@@ -31,15 +32,29 @@ use crate::util::collections::SortedMap;
 const NARROWING_FACTOR: usize = 8;
 
 /// The offsets of a poll, by partition.
-pub(super) type PolledOffsets = SortedMap<PartitionId, Range<Offset>>;
+pub(super) type PolledOffsets = SortedMap<PartitionId, FailedOffsets>;
+
+/// One partition's part of a failed poll.
+pub(super) struct FailedOffsets {
+    /// Where the retry starts. This is before the failed records if earlier polls have not been committed.
+    pub(super) restart: Offset,
+    pub(super) failed: Range<Offset>,
+}
 
 /// The failed polls whose records have not been processed yet. No two of them share a partition.
 pub(in crate::consumer) struct Retries {
     backoff: RetryBackoff,
     failed_polls: Vec<FailedPoll>,
-    /// No retry starts before this time. If many partitions are stuck, the pause after each failed retry leaves time
-    /// for the other partitions, and limits the output that the retries abort.
-    paused_until: MonotonicTime,
+    pause: Pause,
+}
+
+/// The time after a failed retry in which no other retry starts. If many partitions are stuck, it leaves time for the
+/// other partitions, and limits the output that the retries abort.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    /// It starts with the next poll, because a loop that sleeps after a failure would otherwise miss it.
+    Due,
+    Until(MonotonicTime),
 }
 
 pub(in crate::consumer) struct FailedPoll {
@@ -62,18 +77,24 @@ impl FailedPoll {
     /// If the poll had only one record, returns its partition and the position before it.
     pub(super) fn single_record(&self) -> Option<(PartitionId, Offset)> {
         let (partition, offsets) = self.offsets.first_key_value()?;
-        self.has_single_record.then_some((*partition, offsets.start))
+        self.has_single_record.then_some((*partition, offsets.failed.start))
     }
 
-    /// If the poll had only one record, returns for how long it has been failing.
-    pub(in crate::consumer) fn time_since_first_failure(&self, now: MonotonicTime) -> Option<Duration> {
-        self.has_single_record.then(|| now.since(self.first_failure_at))
+    /// If the poll had only one record, and `retry` has that record, returns for how long it has been failing.
+    pub(in crate::consumer) fn time_since_first_failure(
+        &self,
+        retry: &ConsumerRecords,
+        now: MonotonicTime,
+    ) -> Option<Duration> {
+        let (_, offsets) = self.offsets.first_key_value().filter(|_| self.has_single_record)?;
+        let record = retry.iter().next()?;
+        offsets.failed.contains(&record.offset()).then(|| now.since(self.first_failure_at))
     }
 }
 
 impl Retries {
     pub(super) fn new(backoff: RetryBackoff) -> Self {
-        Self { backoff, failed_polls: Vec::new(), paused_until: MonotonicTime::default() }
+        Self { backoff, failed_polls: Vec::new(), pause: Pause::Until(MonotonicTime::default()) }
     }
 
     pub(in crate::consumer) const fn is_empty(&self) -> bool {
@@ -87,7 +108,7 @@ impl Retries {
         max_count: usize,
         now: MonotonicTime,
     ) -> &FailedPoll {
-        let offset_count: u64 = offsets.values().map(|range| range.end.0 - range.start.0).sum();
+        let offset_count: u64 = offsets.values().map(|part| part.failed.end.0 - part.failed.start.0).sum();
         let count = usize::try_from(offset_count).map_or(max_count, |count| count.min(max_count)).max(1);
         let is_retried = |poll: &mut FailedPoll| poll.offsets.keys().any(|partition| offsets.contains_key(partition));
         let retried = self.failed_polls.extract_if(.., is_retried).max_by_key(|poll| poll.failures);
@@ -105,7 +126,7 @@ impl Retries {
             failed.failures = earlier.failures.saturating_add(1);
             failed.first_failure_at = earlier.first_failure_at;
             failed.backoff_end = now.after(self.backoff.delay(earlier.failures));
-            self.paused_until = now.after(self.backoff.initial.min(RetryBackoff::default().initial));
+            self.pause = Pause::Due;
         }
         self.failed_polls.push_mut(failed)
     }
@@ -120,7 +141,7 @@ impl Retries {
                 None => false,
                 // The committed offset is being looked up.
                 Some(None) => true,
-                Some(Some(position)) => offsets.contains(&position.offset),
+                Some(Some(position)) => (offsets.restart..offsets.failed.end).contains(&position.offset),
             });
         }
         self.failed_polls.retain(|poll| !poll.offsets.is_empty());
@@ -129,6 +150,17 @@ impl Retries {
     /// Returns the partitions that only retries may read.
     pub(in crate::consumer) fn partitions(&self) -> PartitionSet {
         self.failed_polls.iter().flat_map(|poll| poll.offsets.keys().copied()).collect()
+    }
+
+    /// Starts the pause, if a retry has failed since the last call.
+    pub(in crate::consumer) fn start_pause(&mut self, now: MonotonicTime) {
+        if self.pause == Pause::Due {
+            self.pause = Pause::Until(now.after(self.backoff.initial.min(RetryBackoff::default().initial)));
+        }
+    }
+
+    pub(in crate::consumer) fn is_backing_off(&self, now: MonotonicTime) -> bool {
+        self.next_due(now).is_some()
     }
 
     /// Returns the polls that may be retried, starting with the one that has failed the longest time ago.
@@ -142,6 +174,9 @@ impl Retries {
     }
 
     fn retry_time(&self, poll: &FailedPoll) -> MonotonicTime {
-        poll.backoff_end.max(self.paused_until)
+        match self.pause {
+            Pause::Due => MonotonicTime(u64::MAX),
+            Pause::Until(end) => poll.backoff_end.max(end),
+        }
     }
 }

@@ -19,6 +19,10 @@ local_and_remote!(
     only_the_failing_record_becomes_a_dead_letter,
     stuck_record_does_not_delay_other_partitions,
     polls_return_to_their_size_after_an_outage_of_the_handler,
+    loop_that_sleeps_after_a_failure_still_reads_its_other_partitions,
+    loop_that_commits_less_often_backs_off_too,
+    later_polls_of_a_transaction_do_not_inherit_a_failure,
+    backoff_does_not_make_a_poll_to_the_end_time_out,
 );
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -125,7 +129,7 @@ fn only_the_failing_record_becomes_a_dead_letter(mode: Mode) {
     for (fixture, mut service) in Loop::both(mode, &[format!("{}x-x{}", "-".repeat(11), "-".repeat(100))]) {
         let started_at = fixture.clock.monotonic();
         let dead_letters = RefCell::new(Vec::new());
-        while committed(&fixture) != [114] {
+        while dead_letters.borrow().is_empty() || committed(&fixture) != [114] {
             assert!(fixture.clock.monotonic().since(started_at) < 60 * SECOND, "{dead_letters:?}");
             service.turn(Duration::ZERO, |records| {
                 if records.time_since_first_failure() > Some(5 * SECOND) {
@@ -160,4 +164,64 @@ fn polls_return_to_their_size_after_an_outage_of_the_handler(mode: Mode) {
         let sizes = [(); 3].map(|()| service.turn(10 * SECOND, |_| false));
         assert_eq!((sizes[0], sizes[1], sizes[2]), (1, 500, 500));
     }
+}
+
+fn loop_that_sleeps_after_a_failure_still_reads_its_other_partitions(mode: Mode) {
+    for (fixture, mut service) in Loop::both(mode, &["x", "x", "-"].map(str::to_owned)) {
+        let mut turn = || {
+            let failures = service.failures.len();
+            service.turn(Duration::ZERO, has_bad_record);
+            if service.failures.len() > failures {
+                (0..6).for_each(|_| fixture.advance(SECOND / 2));
+            }
+            fixture.advance(SECOND / 50);
+        };
+        (0..60).for_each(|_| turn());
+        send(&fixture, 2, "-");
+        (0..60).for_each(|_| turn());
+        assert_eq!(committed(&fixture), [0, 0, 2]);
+    }
+}
+
+fn loop_that_commits_less_often_backs_off_too(mode: Mode) {
+    for commits_automatically in [true, false] {
+        let fixture = ClientFixture::with_topic(mode.without_tier(), "t", 1);
+        send(&fixture, 0, &format!("{}x{}", "-".repeat(70), "-".repeat(30)));
+        let builder = fixture.member("t").max_poll_records(50);
+        let builder = if commits_automatically { builder.auto_commit(5 * SECOND) } else { builder };
+        let mut consumer = builder.open().unwrap();
+        let mut failures = 0;
+        for _ in 0..500 {
+            if has_bad_record(&consumer.poll(Duration::ZERO).unwrap()) {
+                failures += 1;
+                consumer.seek_to_committed("t").unwrap();
+            }
+            fixture.advance(SECOND / 50);
+        }
+        assert!((2..12).contains(&failures), "{failures}");
+        assert_eq!(committed(&fixture), [if commits_automatically { 70 } else { 0 }]);
+    }
+}
+
+fn later_polls_of_a_transaction_do_not_inherit_a_failure(mode: Mode) {
+    let (fixture, mut service) = Loop::both(mode, &["x--".to_owned()]).next().unwrap();
+    service.run_for(&fixture, 3 * SECOND);
+    let mut transaction = service.consumer.begin_transaction(service.producer.as_mut().unwrap()).unwrap();
+    let polls = [(); 3].map(|()| transaction.poll(10 * SECOND).unwrap());
+    assert_eq!(polls.map(|records| records.time_since_first_failure().is_some()), [true, false, false]);
+}
+
+fn backoff_does_not_make_a_poll_to_the_end_time_out(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode.without_tier(), "t", 1);
+    send(&fixture, 0, "-");
+    let mut consumer = member(&fixture);
+    consumer.seek_to_beginning("t").unwrap();
+    let mut attempts = 0;
+    while let Some(records) = consumer.poll_to_end(2 * SECOND).unwrap() {
+        attempts += records.len();
+        if attempts < 9 && !records.is_empty() {
+            consumer.seek_to_committed("t").unwrap();
+        }
+    }
+    assert_eq!(attempts, 9);
 }

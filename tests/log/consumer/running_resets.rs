@@ -22,6 +22,7 @@ local_and_remote!(
     shift_of_zero_moves_only_the_offsets_outside_the_log,
     consumer_with_assigned_partitions_continues_at_the_new_offset,
     transaction_with_assigned_partitions_aborts,
+    only_the_resets_of_a_recreated_topic_count,
     record_that_keeps_failing_is_skipped_at_once,
     record_whose_handler_hangs_is_skipped_and_frees_its_key,
     replay_waits_for_a_running_handler,
@@ -133,7 +134,8 @@ fn partition_has_no_second_owner_until_the_first_has_polled(mode: Mode) {
     assert_eq!(replayed, [(0, 1), (1, 1)]);
 }
 
-/// The transaction may poll again before the reset, which stores its offsets, and after it, which releases its partition.
+/// The transaction may poll again before the reset, which stores its offsets, and after it, which releases its
+/// partition.
 fn transaction_with_input_from_before_a_reset_aborts(mode: Mode) {
     for (polls_before, polls_after) in [(0, 0), (1, 0), (1, 3)] {
         let fixture = setup(mode, 1, "----");
@@ -214,6 +216,33 @@ fn consumer_with_assigned_partitions_continues_at_the_new_offset(mode: Mode) {
         }
         consumer.commit().unwrap();
         assert_eq!(committed(&fixture), [4, 4]);
+    }
+}
+
+fn only_the_resets_of_a_recreated_topic_count(mode: Mode) {
+    for opens_again in [false, true] {
+        let fixture = setup(mode.without_tier(), 1, "----");
+        let open = || fixture.log.consumer("g").assign([("t", 0)]).open().unwrap();
+        reset(&fixture, 0, 1);
+        let mut consumer = open();
+        assert_eq!(read(&fixture, &mut consumer).len(), 3);
+        fixture.log.delete_topic("t").unwrap();
+        fixture.create_topic("t", 1);
+        if opens_again {
+            consumer = open();
+        }
+        for _ in 0..2 {
+            send(&fixture, 0, "--");
+            // One poll of the first consumer reports the deletion.
+            let _ = fixture.try_poll(&mut consumer);
+            read(&fixture, &mut consumer);
+            consumer.commit().unwrap();
+        }
+        assert_eq!(committed(&fixture), [4]);
+        send(&fixture, 0, "--");
+        read(&fixture, &mut consumer);
+        reset(&fixture, 0, 1);
+        assert_reset_error(consumer.commit(), 0);
     }
 }
 

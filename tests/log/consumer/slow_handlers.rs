@@ -13,6 +13,7 @@ local_and_remote!(
     member_has_as_much_time_for_each_record_of_a_large_poll,
     removed_member_yields_no_further_record,
     processed_records_stay_readable,
+    records_before_an_explicit_commit_are_not_withheld,
 );
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -127,6 +128,17 @@ fn processed_records_stay_readable(mode: Mode) {
     let last_poll = fixture.poll(&mut consumer).unwrap();
     consumer.close().unwrap();
     assert_eq!(last_poll.iter().count(), 3);
+}
+
+/// Nobody else would process these records.
+fn records_before_an_explicit_commit_are_not_withheld(mode: Mode) {
+    let fixture = ClientFixture::with_topic(mode, "t", 1);
+    send(&fixture, 0, "abcde");
+    let mut consumer = fixture.member("t").max_poll_interval(5 * SECOND).open().unwrap();
+    let records = fixture.poll(&mut consumer).unwrap();
+    consumer.commit_offsets([(("t", 0), Offset(3))]).unwrap();
+    work_for(&fixture, 6 * SECOND);
+    assert_eq!(records.iter().map(|record| record.offset().0).collect::<Vec<_>>(), [0, 1, 2]);
 }
 
 /// The process is paused for longer than its session, so it cannot know that it is still a member.

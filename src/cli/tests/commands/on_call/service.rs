@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use taffrail::consumer::PendingRecord;
 use taffrail::wire::{Listener, Server};
 use taffrail::{
-    ClusterConfig, Consumer, Error, Log, NodeId, Producer, Record, Result, Retention, TcpTransport, TopicConfig,
-    TransactionalProducer,
+    ClusterConfig, Consumer, Delivery, Error, Log, NodeId, Producer, Record, Result, Retention, TcpTransport,
+    TopicConfig, TransactionalProducer,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl Worker {
             let worker = Arc::clone(self);
             thread::spawn(move || {
                 let Ok(topic) = worker.handle(order.value_str()) else { return };
-                if worker.producer.send(topic, Record::from(&order)).and_then(|delivery| delivery.wait()).is_ok() {
+                if worker.producer.send(topic, Record::from(&order)).and_then(Delivery::wait).is_ok() {
                     order.done();
                 }
             });
@@ -187,9 +187,7 @@ impl Node {
 
     /// Takes the steps of `src/guide/deployment.md`.
     pub(super) fn shut_down(self) -> Result<()> {
-        if self.thread.is_finished() {
-            panic!("the loop of node {} has ended with {:?}", self.id, self.thread.join());
-        }
+        assert!(!self.thread.is_finished(), "the loop of node {} has ended with {:?}", self.id, self.thread.join());
         self.worker.is_running.store(false, Ordering::Relaxed);
         let deadline = Instant::now() + 12 * SECOND;
         while !self.thread.is_finished() && Instant::now() < deadline {
