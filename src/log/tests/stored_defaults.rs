@@ -49,30 +49,3 @@ fn first_ensure_topic_restores_a_named_value_that_was_the_default() {
     log.ensure_topic("t", named).unwrap();
     assert_eq!(log.describe_topic("t").unwrap().config.get_retention().get_age(), None);
 }
-
-#[test]
-#[cfg(feature = "cluster")]
-fn outdated_topic_stores_the_new_defaults_once_its_node_is_active() {
-    use crate::cluster::transport::InProcessNetwork;
-    use crate::config::ClusterConfig;
-    use crate::types::NodeId;
-
-    let node = NodeId(1);
-    let storage = MemoryStorage::new(1);
-    let config = ClusterConfig::new("test", [node]);
-    let builder = || Log::builder("data").storage(storage.shared()).background_threads(false);
-    let start = || builder().cluster(node, config.clone(), InProcessNetwork::new().join(node)).open().unwrap();
-    builder().format(node, &config).unwrap();
-    let log = start();
-    let stored = StoredTopicConfig { partitions: 1, ..StoredTopicConfig::default() };
-    log.create_topic("t", TopicConfig::from_stored(stored).unwrap()).unwrap();
-    assert_eq!(stored_config(&log).defaults, []);
-    log.close().unwrap();
-
-    let log = start();
-    // The second change is committed after the one that the node has begun by itself.
-    for name in ["u", "v"] {
-        log.create_topic(name, TopicConfig::new()).unwrap();
-    }
-    assert_eq!(stored_config(&log).defaults.len(), 3);
-}

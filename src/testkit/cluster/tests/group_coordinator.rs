@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::TestCluster;
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::coordinator::txn_marker::TxnMarkerEntry;
@@ -14,6 +13,7 @@ use crate::metadata::state_machine::OFFSETS_TOPIC;
 use crate::node::Node;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::state_machine::ProducerIdentity;
+use crate::testkit::cluster::TestCluster;
 use crate::transaction::client::expect_identity;
 use crate::transaction::request::TxnRequest;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TopicPartition};
