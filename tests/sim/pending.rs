@@ -191,6 +191,11 @@ impl World {
     /// Returns `false` if the coordinator has not asked the member to release any of its partitions.
     fn may_be_revoking(&mut self, group_index: usize, member_index: usize) -> bool {
         let Ok(group) = self.log().describe_group(self.groups[group_index].name) else { return true };
+        // The description has only names, which the partitions of a recreated topic share with the deleted ones.
+        let partitions = self.groups[group_index].members[member_index].partitions();
+        if partitions.into_iter().any(|(name, partition_id)| self.is_deleted(&name, partition_id)) {
+            return true;
+        }
         let consumer = self.groups[group_index].members[member_index].consumer();
         let member_id = consumer.member_id();
         let description = group.members.iter().find(|member| Some(&member.id) == member_id.as_ref());

@@ -84,7 +84,7 @@ struct Sample {
     /// a correction of the clock corrects the sample too. It is `None`:
     ///
     /// - for the first hour after the sample was taken
-    /// - after that hour, for as long as the wall clock is behind
+    /// - after that hour, for as long as the wall clock may be behind
     /// - for a sample from an earlier run whose time is [`UNKNOWN`], because the clock was behind then, and still is.
     ///   Such a sample is treated as if it had been taken at the opening.
     wall: Option<Timestamp>,
@@ -233,11 +233,11 @@ impl AppendTimes {
     /// has made the stored times wrong.
     pub(crate) fn update_samples(&self, now: ClockReading) -> bool {
         let now = self.observe(now);
-        let is_behind = self.clock_monitor.period_behind().is_ongoing();
+        let may_be_behind = self.clock_monitor.may_be_behind();
         let is_upper_bound_reliable = self.clock_monitor.is_upper_bound_reliable(now.monotonic);
         let mut state = self.state.lock();
         // A sample must not get its final time from a wall clock that is behind, or its records would seem too old.
-        if !is_behind {
+        if !may_be_behind {
             state.settle(now);
         }
         // If the clock has jumped back by mistake, correct times seem to be in the future. So wait for confirmation.

@@ -131,6 +131,17 @@ impl ClockMonitor {
         self.state.lock().behind
     }
 
+    /// Returns whether [`WallBounds::latest`] may be earlier than the correct time.
+    ///
+    /// Besides a clock that is behind, that is so while the cluster's clocks have no majority. One of the two middle
+    /// clocks is then wrong, and the other's reading may be from before a pause of its node or of the controller.
+    pub(super) fn may_be_behind(&self) -> bool {
+        let state = self.state.lock();
+        let is_disputed =
+            matches!(state.source, TimeSource::Cluster(Some((answer, _))) if !answer.agrees_with(answer.latest));
+        is_disputed || state.behind.is_ongoing()
+    }
+
     /// Returns whether the caller may conclude that a time far beyond [`WallBounds::latest`] is wrong.
     ///
     /// That holds if no jump is waiting for confirmation. It also holds once this run has confirmed a forward jump,
@@ -263,7 +274,8 @@ impl State {
             // `UNKNOWN` is the highest timestamp. As the start, it makes the period affect no append time. As the end,
             // it marks the period as ongoing.
             self.behind = PeriodBehind { start: first_affected_append.unwrap_or(UNKNOWN), end: UNKNOWN };
-        } else if was_behind && !is_behind {
+        } else if was_behind && !is_behind && !is_clearly_before(own_time, source_time.latest) {
+            // Without the last condition, the clock would catch up with itself whenever it is one of only two.
             self.behind.end = expected;
         }
     }
@@ -338,6 +350,21 @@ mod tests {
         monitor.set_cluster_time(WallBounds::exactly(at(100).wall), at(100));
         assert_eq!(monitor.observe(at(40)).latest, at(40).wall);
         assert_eq!(monitor.period_behind(), PeriodBehind::default());
+    }
+
+    #[test]
+    fn time_may_be_behind_while_the_clocks_have_no_majority() {
+        let now = ClockReading::new(Timestamp(1 << 40), MonotonicTime::default());
+        let monitor = ClockMonitor::new(Path::new("log"), TimeSource::Cluster(None), now);
+        monitor.set_cluster_time(WallBounds { earliest: now.wall, latest: now.wall + Duration::from_hours(1) }, now);
+        assert!(monitor.may_be_behind());
+        monitor.set_cluster_time(WallBounds::exactly(now.wall), now);
+        assert!(!monitor.may_be_behind());
+
+        let correct = now.wall + Duration::from_hours(1);
+        monitor.set_cluster_time(WallBounds::exactly(correct), now);
+        monitor.set_cluster_time(WallBounds { earliest: now.wall, latest: correct }, now);
+        assert!(monitor.period_behind().is_ongoing());
     }
 
     #[test]
