@@ -355,6 +355,8 @@ impl Writer {
         self.flush.scheduler.size_class().set(SizeClass::for_bytes(bytes.len()));
         let space = if last.is_control() { self.space_for_marker(headers) } else { DiskSpace::Free };
         if let Err(error) = self.log.append(space, bytes, headers, aborted) {
+            // The records that get these offsets later must not count from this attempt.
+            self.append_times.sample_at_log_end();
             self.update_quota();
             return Err(error);
         }

@@ -1,6 +1,7 @@
 //! An age counts from the append, and is kept in both directions.
 
 use taffrail::config::CleanupPolicy;
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::{Record, Timestamp, TopicConfig};
 
 use super::{DAY, HOUR, MINUTE, Machine, SECOND, START, WEEK, is_in_segments, with_age};
@@ -41,6 +42,28 @@ fn records_of_a_slow_topic_stay_for_their_age_and_leave_soon_after() {
         assert!(is_stored || age > HOUR, "deleted at the age of {age:?}");
         assert!(!is_stored || age < 2 * HOUR, "stored at the age of {age:?}");
     }
+}
+
+#[test]
+fn record_does_not_count_from_a_failed_append_at_its_offset() {
+    let machine = Machine::new(with_age(HOUR));
+    let fail_to_send = |kind, fault| {
+        machine.storage.fail_when(move |operation| {
+            let is_in_partition = operation.path.parent().is_some_and(|directory| directory.ends_with("t-0"));
+            (is_in_partition && operation.kind == kind).then_some(fault)
+        });
+        machine.log.producer().open().unwrap().send("t", Record::new("refused")).unwrap().wait().unwrap_err();
+        machine.storage.clear_faults();
+    };
+    machine.send(Record::new("old"));
+    // The first append after a recovery gets a time of its own, although its segment has records.
+    fail_to_send(OperationKind::Sync, Fault::SyncFailure);
+    machine.log.reopen_partition(("t", 0)).unwrap();
+    fail_to_send(OperationKind::Write, Fault::NoSpace);
+    machine.clock.advance(45 * MINUTE);
+    machine.send(Record::new("order"));
+    machine.run_for(30 * MINUTE);
+    assert!(machine.has("order"));
 }
 
 #[test]
