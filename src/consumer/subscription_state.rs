@@ -766,6 +766,12 @@ impl SubscriptionState {
         self.mark_leaving(&|state| state.is_in(partitions));
     }
 
+    /// Like [`Self::set_leaving`], but keeps the partitions that are leaving already.
+    pub(super) fn add_leaving(&mut self, partitions: &PartitionSet) {
+        let leaving = self.states.iter().filter(|state| state.is_leaving).map(TopicPartitionState::partition_id);
+        self.set_leaving(&partitions.union(&leaving.collect()));
+    }
+
     /// Marks all partitions as leaving for good, including those that are assigned later.
     pub(super) fn leave_all(&mut self) {
         self.leaving = Leaving::All;

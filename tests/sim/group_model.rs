@@ -243,7 +243,8 @@ impl Model {
     ) -> Option<OffsetValue> {
         let model = &mut self.groups[group];
         let value = observed.zip(query.topic);
-        let is_start = query.may_be_added && observed == Some(0);
+        // Beside the offsets of a deleted topic with fewer partitions, any later partition looks like an added one.
+        let is_start = topic_partition.partition > 0 && observed == Some(0);
         let is_match = |(partition, span): &(TopicPartition, OffsetSpan)| {
             partition == topic_partition && observed.is_some_and(|offset| span.contains(offset))
         };

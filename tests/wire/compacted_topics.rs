@@ -17,7 +17,8 @@ use taffrail::{Log, Offset, Partition, TopicConfig};
 
 use super::client::{Client, Request, Response, fetch_request};
 use super::{Broker, NOW};
-use crate::support::{compacted, compacted_history, seeds};
+use crate::support::counts::FEATURE_SEEDS;
+use crate::support::{compacted, compacted_history};
 
 const PARTITIONS: u32 = 2;
 const MAX_WAIT: Duration = Duration::from_secs(30);
@@ -251,7 +252,7 @@ fn run_clients(seed: u64, clients: Vec<NaiveClient<'_>>) {
 
 #[test]
 fn client_that_advances_only_by_records_reads_compacted_partitions() {
-    for seed in seeds() {
+    for seed in FEATURE_SEEDS.seeds() {
         let mut rng = Rng::with_seed(seed);
         let broker = start(&mut rng);
         run_clients(seed, generate_clients(&broker, &mut rng));
@@ -260,7 +261,7 @@ fn client_that_advances_only_by_records_reads_compacted_partitions() {
 
 #[test]
 fn client_that_advances_only_by_records_reads_compacted_segments_from_the_object_store() {
-    for seed in seeds() {
+    for seed in FEATURE_SEEDS.seeds() {
         let mut rng = Rng::with_seed(seed);
         let broker = start(&mut rng);
         let clients = generate_clients(&broker, &mut rng);

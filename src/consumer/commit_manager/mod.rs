@@ -473,6 +473,8 @@ pub(super) fn restart_reset_partitions(fetcher: &mut Fetcher, error: &Error) {
     fetcher.assignment_mut().restart_after_reset(&partitions);
     if let Some(membership) = fetcher.membership() {
         membership.revoke_after_reset(&partitions);
+        // The current poll must not read them before they are revoked, because no commit could store that progress.
+        fetcher.assignment_mut().add_leaving(&partitions);
     }
 }
 
