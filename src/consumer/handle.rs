@@ -921,7 +921,10 @@ impl Consumer {
         let timeout = time_left.min(time_until_revocation);
         let result = poll_waiter::poll(&mut ConcurrentPoll { consumer: self, goal: Goal::Handover }, timeout);
         if let Err(error) = result {
-            self.core.stop.as_mut()?.record_error(error);
+            let core = &mut *self.core;
+            core.stop.as_mut()?.record_error(error);
+            // The poll may have failed before it has told the queues that their partitions are leaving.
+            core.processing.update(&mut core.fetcher);
         }
         Some(self.take_ready_records())
     }
