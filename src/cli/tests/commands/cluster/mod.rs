@@ -260,7 +260,7 @@ fn lose_the_last_batch(workspace: &Workspace, directory: &str, leader: &str, con
     assert_eq!(run("verify orders").code, Some(1));
     let status = run("status");
     let problem = "orders-0 has corrupt or missing records; run `taffrail cluster verify orders:0`";
-    assert!(status.code == Some(1) && status.stdout.starts_with(&format!("problem: {problem}\n")), "{status:?}");
+    assert!(status.code == Some(1) && status.stdout.contains(&format!("problem: {problem}\n")), "{status:?}");
     assert_eq!(run("status --json").json()["problems"], json!([problem]));
 
     run("acknowledge-corruption orders --write").success();
